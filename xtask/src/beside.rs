@@ -48,14 +48,13 @@ impl Ceph {
                 "{program} is not installed: apt-get install ceph-mon ceph-mgr ceph-osd ceph-common uuid-runtime, then run this again"
             );
         }
-        let ceph = Self { dir: tools::target().join("bench").join("ceph") };
+        let ceph = Self { dir: tools::target().join("bench-ceph") };
         println!("making a Ceph cluster, which writes 24 GiB of disks first …");
         ceph.script("up")?;
         Ok(ceph)
     }
 
     fn script(&self, verb: &str) -> anyhow::Result<()> {
-        fs::create_dir_all(self.dir.parent().context("it is in a folder")?)?;
         tools::run(Command::new(tools::root().join("tests/ceph.sh")).arg(verb).arg(&self.dir))
     }
 
