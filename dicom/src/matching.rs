@@ -106,10 +106,13 @@ pub fn name_groups(name: &str) -> [String; 3] {
 
 /// A name as it is compared: without regard to case, accents, width of characters, and blanks or separators at the ends.
 pub fn folded(text: &str) -> String {
-    let plain = text.nfkd().filter(|c| !('\u{300}'..='\u{36f}').contains(c)).flat_map(char::to_lowercase);
-    // The one letter with another form at the end of a word.
-    let plain = plain.map(|c| if c == 'ς' { 'σ' } else { c }).nfc();
-    let plain: String = plain.collect();
+    let plain: String = if text.is_ascii() {
+        text.to_ascii_lowercase()
+    } else {
+        let plain = text.nfkd().filter(|c| !('\u{300}'..='\u{36f}').contains(c)).flat_map(char::to_lowercase);
+        // The one letter with another form at the end of a word.
+        plain.map(|c| if c == 'ς' { 'σ' } else { c }).nfc().collect()
+    };
     let parts: Vec<&str> = plain.split('^').map(str::trim).collect();
     parts.join("^").trim_end_matches('^').to_owned()
 }

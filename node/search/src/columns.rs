@@ -66,11 +66,12 @@ pub const SERIES_INSTANCES: u32 = 0x0020_1209;
 pub const OF_PATIENT: [u32; 3] = [0x0020_1200, 0x0020_1202, 0x0020_1204];
 
 /// Those of table `study`.
-pub const STUDY: [Column; 16] = [
+pub const STUDY: [Column; 17] = [
     column(STUDY_DATE, "date"),
     column(STUDY_TIME, "time"),
     column(ACCESSION, "accession"),
     column(MODALITIES, "modalities"),
+    column(CLASSES, "classes"),
     column(DOCTOR, "referring"),
     column(DESCRIPTION, "description"),
     column(PATIENT_NAME, "name"),
@@ -108,7 +109,7 @@ pub const WORDS: [u32; 6] = [PATIENT_NAME, DOCTOR, DESCRIPTION, PATIENT_ID, ACCE
 pub const TABLES: &str = "
 CREATE TABLE about (name TEXT PRIMARY KEY, value) WITHOUT ROWID;
 CREATE TABLE study (
-  id INTEGER PRIMARY KEY, tenant TEXT, uid TEXT, moment TEXT, date TEXT, time TEXT, accession TEXT, modalities TEXT, referring TEXT,
+  id INTEGER PRIMARY KEY, tenant TEXT, uid TEXT, moment TEXT, date TEXT, time TEXT, accession TEXT, modalities TEXT, classes TEXT, referring TEXT,
   description TEXT, name TEXT, patient TEXT, issuer TEXT, birth TEXT, sex TEXT, age TEXT, number TEXT, series INTEGER, instances INTEGER
 );
 CREATE TABLE series (
@@ -123,6 +124,6 @@ CREATE TABLE word (
 /// Indexes: made when a new database is full, which is much faster.
 pub const INDEXES: &str = "
 CREATE INDEX IF NOT EXISTS study_uid ON study (tenant, uid);
-CREATE INDEX IF NOT EXISTS study_moment ON study (tenant, moment);
+CREATE INDEX IF NOT EXISTS study_moment ON study (tenant, moment, id, modalities);
 CREATE INDEX IF NOT EXISTS series_uid ON series (uid);
 ";

@@ -17,7 +17,7 @@ use std::{
 
 use pacsvault_dicom::{
     Vr,
-    matching::{digits, name_groups},
+    matching::{digits, folded, name_groups},
     searched,
 };
 use pacsvault_keys::Secret;
@@ -29,14 +29,14 @@ use rusqlite::{
 
 use crate::{
     columns::{
-        INDEXES, MODALITIES, MODALITY, SERIES, SERIES_INSTANCES, SERIES_NUMBER, SERIES_UID, STUDY, STUDY_DATE,
-        STUDY_INSTANCES, STUDY_SERIES, STUDY_TIME, STUDY_UID, TABLES, WORDS,
+        CLASS, CLASSES, INDEXES, MODALITIES, MODALITY, SERIES, SERIES_INSTANCES, SERIES_NUMBER, SERIES_UID, STUDY,
+        STUDY_DATE, STUDY_INSTANCES, STUDY_SERIES, STUDY_TIME, STUDY_UID, TABLES, WORDS,
     },
     rows::{Attributes, SeriesRow, StudyRow},
 };
 
 /// Of tables and of what is written into them; another one is made anew.
-const VERSION: u32 = 1;
+const VERSION: u32 = 2;
 /// Connections that are kept for further searches, and searches at once.
 pub const READERS: usize = 4;
 /// Pages that a connection keeps in memory: KiB, as SQLite wants them. With each write it begins anew.
@@ -158,27 +158,23 @@ impl Database {
     pub fn complete(&self) -> rusqlite::Result<()> {
         let mut writer = self.writer();
         writer.create_scalar_function("name_group", 2, FunctionFlags::SQLITE_UTF8, |call| {
-            let [one, two, three] = name_groups(call.get_raw(0).as_str().unwrap_or_default());
-            Ok(match call.get::<i64>(1)? {
-                0 => one,
-                1 => two,
-                _ => three,
-            })
+            let mut groups = call.get_raw(0).as_str().unwrap_or_default().split('=');
+            Ok(groups.nth(call.get::<u8>(1)?.into()).map(folded).filter(|word| !word.is_empty()))
         })?;
         let changes = writer.transaction()?;
         let column = |tag: u32| STUDY.iter().find(|column| column.tag == tag).map_or("", |column| column.name);
-        let mut kinds = Vec::new();
         for (tag, kind) in WORDS.into_iter().zip(0..) {
-            let groups = if is_name(tag) { 3 } else { 1 };
-            for group in 0..groups {
-                let column = column(tag);
-                let word = if is_name(tag) { format!("name_group({column}, {group})") } else { column.to_owned() };
-                kinds.push(format!("SELECT tenant, {kind}, {word} AS word, moment, id FROM study WHERE word <> ''"));
-            }
+            let (word, groups) = match column(tag) {
+                name if is_name(tag) => (format!("name_group({name}, g.column1)"), "(0), (1), (2)"),
+                text => (format!("nullif({text}, '')"), "(0)"),
+            };
+            // Sorted, each lands behind the last one. One kind at a time, for the sorting is done in memory.
+            let text = format!(
+                "INSERT OR IGNORE INTO word SELECT tenant, {kind}, {word} AS word, moment, id FROM study CROSS JOIN (VALUES {groups}) g \
+                 WHERE word IS NOT NULL ORDER BY word, moment, id"
+            );
+            changes.execute(&text, [])?;
         }
-        // Sorted, each lands behind the last one.
-        let all = kinds.join(" UNION ALL ");
-        changes.execute(&format!("INSERT OR IGNORE INTO word SELECT * FROM ({all}) ORDER BY 1, 2, 3, 4, 5"), [])?;
         changes.execute_batch(INDEXES)?;
         changes.commit()?;
         // In this mode an older state is whole after a power loss, and nobody waits for the disk.
@@ -304,6 +300,7 @@ fn write_study(
             values.push(match column.tag {
                 STUDY_UID => uid.to_owned().into(),
                 MODALITIES => of_series(&row.series, MODALITY).into(),
+                CLASSES => of_series(&row.series, CLASS).into(),
                 STUDY_SERIES => count(row.series.len() as u64),
                 STUDY_INSTANCES => count(row.series.iter().map(|series| series.instances).sum()),
                 tag => written(&row.attributes, tag).into(),

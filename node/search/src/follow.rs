@@ -3,7 +3,12 @@
 //! **Invariants.** Entries count as applied only when every study that was changed up to them has been read after it was asked how far the
 //! catalog is. A study that is changed again meanwhile comes again. Searches go on while a database of the next generation of keys is made.
 
-use std::{collections::HashSet, fs, sync::Arc, time::Duration};
+use std::{
+    fs,
+    sync::{Arc, Mutex, PoisonError, mpsc},
+    thread,
+    time::Duration,
+};
 
 use futures::future::select;
 use pacsvault_consensus::Replica;
@@ -12,7 +17,7 @@ use pacsvault_model::{
     catalog::{
         View,
         command::Attribute,
-        query::{ChangedStudy, changed_studies, lookup, remembered_digest, series_groups},
+        query::{ChangedStudy, all_studies, changed_studies, lookup, remembered_digest, series_groups},
     },
     documents::correction_of,
     ids::{Digest, LogIndex, Tenant, Uid},
@@ -28,8 +33,8 @@ use crate::{
 
 /// Studies read and written at once.
 const STUDIES_AT_ONCE: usize = 512;
-/// From so many on, two threads read them.
-const STUDIES_FOR_TWO: usize = 64;
+/// Threads that read the catalog for a new database. A study takes four times as long to read as to write.
+const FILLERS: usize = 3;
 /// Pause after something failed: it is tried again for as long as the node runs.
 const RETRY_EVERY: Duration = Duration::from_secs(5);
 /// How often a node without keys looks whether it has some.
@@ -86,12 +91,9 @@ impl SearchDatabase {
             }
         }
         let Some(following) = following else { return Ok(()) };
-        // That nothing comes within the time of a wait means nothing: then keys are looked at, and the wait goes on.
-        let next = LogIndex(following.applied.0 + 1);
-        let is_behind = following.applied == LogIndex(0) || replica.wait(Freshness::AtLeast(next)).await.is_ok();
         let asked = std::pin::pin!(self.asked.notified());
         select(asked, self.env.sleep(GATHER)).await;
-        if !is_behind {
+        if replica.status().applied <= following.applied {
             return Ok(());
         }
         let (database, from, replica) = (following.database.clone(), following.applied, replica.clone());
@@ -168,66 +170,50 @@ pub fn catch_up(
 ) -> Result<LogIndex, String> {
     let digest = remembered_digest(view, applied).map_err(|error| error.to_string())?;
     let mark = Mark { applied, digest: digest.map_or(Digest([0; 32]), |(_, digest)| digest) };
-    let read = |after: Option<&ChangedStudy>| {
-        let changed = changed_studies(view, from, after, STUDIES_AT_ONCE).map_err(|error| error.to_string())?;
-        let (last, is_end) = (changed.last().cloned(), changed.len() < STUDIES_AT_ONCE);
-        let rows = |some: &[ChangedStudy]| some.iter().map(|study| changed_rows(view, keyring, study)).collect();
-        if changed.len() < STUDIES_FOR_TWO {
-            return Ok(Page { studies: rows(&changed)?, last, is_end });
-        }
-        let (first, second) = changed.split_at(changed.len() / 2);
-        let (mut studies, others): (Result<Vec<Changed>, String>, _) = std::thread::scope(|scope| {
-            let others = scope.spawn(|| rows(second));
-            (rows(first), others.join())
-        });
-        let others: Result<Vec<Changed>, String> = others.map_err(|_| "reading the catalog panicked")?;
-        studies.as_mut().map_err(|why| why.clone())?.extend(others?);
-        Ok::<Page, String>(Page { studies: studies?, last, is_end })
-    };
-    // Until a new database is complete no study may be written twice: what changes again meanwhile has to wait. Of two studies with one
-    // digest the second waits, too.
-    let (mut met, mut later) = (HashSet::new(), Vec::new());
-    let is_new = from == LogIndex(0);
-    let mut write = |page: &mut Page| {
-        if is_new {
-            let digest = |(tenant, study, _): &Changed| Digest::of(format!("{tenant}/{study}").as_bytes()).0;
-            let again = page.studies.extract_if(.., |study| !met.insert(digest(study).first_chunk::<8>().copied()));
-            later.extend(again);
-        }
-        if !page.is_end {
-            return database.write(&page.studies, None).map_err(|error| error.to_string());
-        }
-        if is_new {
-            database
-                .write(&page.studies, None)
-                .and_then(|()| database.complete())
-                .map_err(|error| error.to_string())?;
-            page.studies = std::mem::take(&mut later);
-        }
-        database.write(&page.studies, Some(&mark)).map_err(|error| error.to_string())
-    };
-    let mut page = read(None)?;
-    while !page.is_end {
-        // The next page is read while this one is written.
-        let (next, written) = std::thread::scope(|scope| {
-            let last = page.last.take();
-            let next = scope.spawn(move || read(last.as_ref()));
-            let written = write(&mut page);
-            (next.join(), written)
-        });
-        written?;
-        page = next.map_err(|_| "reading the catalog panicked")??;
+    let mut from = from;
+    if from == LogIndex(0) {
+        fill(database, view, keyring)?;
+        from = applied;
     }
-    write(&mut page)?;
-    Ok(applied)
+    let mut last = None;
+    loop {
+        let mut changed =
+            changed_studies(view, from, last.as_ref(), STUDIES_AT_ONCE).map_err(|error| error.to_string())?;
+        let is_end = changed.len() < STUDIES_AT_ONCE;
+        let studies = rows_of(view, keyring, &changed)?;
+        database.write(&studies, is_end.then_some(&mark)).map_err(|error| error.to_string())?;
+        if is_end {
+            return Ok(applied);
+        }
+        last = changed.pop();
+    }
 }
 
-/// Studies that changed one after the other.
-struct Page {
-    studies: Vec<Changed>,
-    last: Option<ChangedStudy>,
-    /// Behind it nothing has changed.
-    is_end: bool,
+/// Writes each study once into a new database, and completes it.
+fn fill(database: &Database, view: &dyn View, keyring: &Keyring) -> Result<(), String> {
+    let last = Mutex::new(None);
+    let next_page = || {
+        let mut last = last.lock().unwrap_or_else(PoisonError::into_inner);
+        let studies = all_studies(view, last.as_ref(), STUDIES_AT_ONCE).map_err(|error| error.to_string());
+        if let Ok(studies) = &studies {
+            *last = Some(studies.last()?.clone());
+        }
+        drop(last);
+        Some(studies.and_then(|studies| rows_of(view, keyring, &studies)))
+    };
+    thread::scope(|scope| {
+        let (read, pages) = mpsc::sync_channel(FILLERS);
+        for read in vec![read; FILLERS] {
+            // It ends with the studies, or when nobody takes its pages any more.
+            scope.spawn(move || std::iter::from_fn(next_page).all(|page| read.send(page).is_ok()));
+        }
+        pages.into_iter().try_for_each(|page| database.write(&page?, None).map_err(|error| error.to_string()))
+    })?;
+    database.complete().map_err(|error| error.to_string())
+}
+
+fn rows_of(view: &dyn View, keyring: &Keyring, studies: &[ChangedStudy]) -> Result<Vec<Changed>, String> {
+    studies.iter().map(|study| changed_rows(view, keyring, study)).collect()
 }
 
 /// What counts in place of what the images of a study say.

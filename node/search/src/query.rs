@@ -23,8 +23,8 @@ use rusqlite::{
 };
 
 use crate::columns::{
-    CLASS, CLASSES, Column, INSTANCE_UID, ISSUER, MODALITIES, OF_PATIENT, PATIENT_ID, PATIENT_NAME, SERIES, SERIES_UID,
-    STUDY, STUDY_DATE, STUDY_TIME, STUDY_UID, WORDS,
+    CLASS, CLASSES, Column, INSTANCE_UID, ISSUER, MODALITIES, MODALITY, OF_PATIENT, PATIENT_ID, PATIENT_NAME, SERIES,
+    SERIES_UID, STUDY, STUDY_DATE, STUDY_TIME, STUDY_UID, WORDS,
 };
 
 /// Longest search: the worst one over a million studies takes a fraction of a second.
@@ -279,6 +279,11 @@ impl Search {
         };
         let mut of_series = Conditions { exact: std::mem::take(&mut conditions.exact), ..Conditions::default() };
         for Key { column, vr, wanted } in &question.of_series {
+            // The index of dates knows the modalities of a study, and spares the look at most series.
+            let is_plain = |value: &String| !value.is_empty() && !has_wildcard(value);
+            if !by_word && column.tag == MODALITY && matches!(wanted, Wanted::Like(all) if all.iter().all(is_plain)) {
+                conditions.add_wanted("s.modalities", MODALITIES, *vr, wanted.clone());
+            }
             of_series.add_wanted(&format!("r.{}", column.name), column.tag, *vr, wanted.clone());
         }
         if let Some(within) = &question.within {
@@ -464,12 +469,8 @@ fn whole(connection: &Connection, study: &str, series: Option<&String>) -> Resul
         let tags = tags.chain(SERIES.iter().map(|column| column.tag));
         connection.prepare_cached(&text)?.query_row([study, series], |row| attributes(row, tags))
     } else {
-        let text = format!(
-            "SELECT {}, (SELECT replace(group_concat(DISTINCT class), ',', '\\') FROM series WHERE study = s.id AND class <> '') FROM \
-             study s WHERE id = ?",
-            names("s", &STUDY)
-        );
-        connection.prepare_cached(&text)?.query_row([study], |row| attributes(row, tags.chain([CLASSES])))
+        let text = format!("SELECT {} FROM study s WHERE id = ?", names("s", &STUDY));
+        connection.prepare_cached(&text)?.query_row([study], |row| attributes(row, tags))
     };
     Ok(row?)
 }

@@ -35,7 +35,7 @@ pub struct SeriesRow {
     pub instances: u64,
 }
 
-/// The rows of a study, in which `correction` counts for all of its instances.
+/// The rows of a study, in which `correction` counts for the instances that it is meant for.
 ///
 /// # Errors
 /// The keyring lacks a generation, or a record is not what was written.

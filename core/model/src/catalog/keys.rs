@@ -403,6 +403,11 @@ pub(super) fn study_change(study: &[u8]) -> Vec<u8> {
     build(STUDY_CHANGE, &[study])
 }
 
+/// One row for each study that was ever changed.
+pub(super) fn study_changes() -> Range {
+    within(vec![STUDY_CHANGE])
+}
+
 /// `study` as in [`tenant_study`].
 pub(super) fn changed_study(index: LogIndex, study: &[u8]) -> Vec<u8> {
     build(CHANGED_STUDY, &[&index.0.to_be_bytes(), study])

@@ -24,7 +24,7 @@ pub use super::groups::{
 pub use super::key_use::key_use;
 pub use super::lease::lease;
 pub use super::rewrap::{Outdated, OutdatedPage, outdated};
-pub use super::studies::{ChangedStudy, SeriesGroup, by_uid, changed_studies, series_groups};
+pub use super::studies::{ChangedStudy, SeriesGroup, all_studies, by_uid, changed_studies, series_groups};
 
 /// A page ends early once its records pass this size: with the largest record below 16 MiB, it fits a message.
 const PAGE_BYTES: usize = 1 << 20;

@@ -168,6 +168,23 @@ pub fn changed_studies(
     view.scan(&from, &to, limit)?.iter().map(one).collect()
 }
 
+/// Studies that were ever changed, in the order of their keys, behind `last`: at most `limit` of them, fewer only at the end.
+///
+/// Each comes once, also of a store that moves. What else is known of them lies in the same order, and is read much faster so.
+/// # Errors
+/// The state is unreadable.
+pub fn all_studies(view: &dyn View, last: Option<&ChangedStudy>, limit: usize) -> Result<Vec<ChangedStudy>, Error> {
+    let (mut from, to) = keys::study_changes();
+    if let Some(last) = last {
+        from = keys::after(keys::study_change(&keys::tenant_study(last.tenant.as_str(), last.study.as_str())));
+    }
+    let one = |(key, value): &(Vec<u8>, Vec<u8>)| {
+        let index = LogIndex(open::<v1::StudyChangeRecord>("change of a study", value)?.index);
+        keys::parse_tenant_study(key).map(|(tenant, study)| ChangedStudy { index, tenant, study })
+    };
+    view.scan(&from, &to, limit)?.iter().map(one).collect()
+}
+
 /// Instances of a series that share their attributes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SeriesGroup {
