@@ -53,6 +53,8 @@ type Persisted = Result<StripeSeal, Fault>;
 #[derive(Default)]
 pub struct Filling {
     content: BytesMut,
+    /// Bytes of content that `hold` is for.
+    room: usize,
     hold: WriteHold,
     /// When it began to hold memory, later by all that it waited for more.
     since: Option<MonoTime>,
@@ -199,15 +201,19 @@ impl Upload {
                 continue;
             }
             let filled = self.filling.content.len() + taken.len();
-            if filled > self.filling.content.capacity() {
+            if filled > self.filling.room {
                 let most = self.header.declared_size_bytes.map_or(stripe_bytes as u64, |declared| {
                     // All that was given is counted already: what is to come of this stripe is left of it.
                     (declared - self.size_bytes).saturating_add((filled + bytes.len()) as u64)
                 });
                 let most = most.min(stripe_bytes as u64);
                 let capacity = usize::try_from(room_for(filled as u64, most)).unwrap_or(stripe_bytes);
-                self.hold_for(code, capacity, usize::try_from(most).unwrap_or(stripe_bytes)).await?;
-                self.filling.content.reserve(capacity - self.filling.content.len());
+                let most = usize::try_from(most).unwrap_or(stripe_bytes);
+                self.hold_for(code, capacity, most).await?;
+                self.filling.room = capacity;
+                // Growing copies all that is there, so it is done once. Pages that are not written yet take no memory.
+                let reserved = if capacity <= INLINE_BYTES_MAX { most.min(INLINE_BYTES_MAX) } else { most };
+                self.filling.content.reserve(reserved - self.filling.content.len());
             }
             // A full stripe waits for the next byte, or for the end: the last one says so.
             self.filling.content.extend_from_slice(&taken);
