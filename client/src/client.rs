@@ -265,6 +265,22 @@ impl Client {
         self.content.list(list).await
     }
 
+    /// All instances of a study or a series, without its documents.
+    ///
+    /// # Errors
+    /// Nobody answers.
+    pub async fn images(&self, tenant: &Tenant, scope: Scope) -> Result<Vec<SealedInstance>, Fault> {
+        let (mut found, mut token) = (Vec::new(), Vec::new());
+        loop {
+            let page = self.list_of(tenant, scope.clone(), token).await?;
+            found.extend(page.instances.into_iter().filter(|sealed| sealed.seal.key.is_instance()));
+            token = page.next_page_token;
+            if token.is_empty() {
+                return Ok(found);
+            }
+        }
+    }
+
     /// Finds studies, series or instances by their attributes, as of all writes of this client or later. Asked for what is linearizable, it
     /// has what others were told, too; where no leader can be reached for that, it answers without.
     ///

@@ -12,7 +12,8 @@
 //!
 //! Modules: [`config`] (where the cluster is and who we are), [`client`] (the cluster), [`source`] and [`write`] (content in),
 //! [`read`] (content out), `content` (its way: `Direct` or `ViaNode`), [`status`] (the cluster as all its nodes see it), [`admin`]
-//! (health, what-if, growing and shrinking), [`prove`] (every shard re-read on its disk), [`receipt`] (offline proof).
+//! (health, what-if, growing and shrinking), [`prove`] (every shard re-read on its disk), [`receipt`] (offline proof),
+//! [`correct`] (wrong patients).
 
 pub mod admin;
 pub mod client;

@@ -3,7 +3,7 @@
 use pacsvault_model::{catalog::command::Attribute, ids::Digest};
 
 const NAME: u32 = 0x0010_0010;
-const ID: u32 = 0x0010_0020;
+pub(crate) const ID: u32 = 0x0010_0020;
 const ISSUER: u32 = 0x0010_0021;
 
 /// Whom an image shows, in a form that can only be compared.

@@ -40,6 +40,8 @@ const BEHAVIOUR: &str = "
 - Success is answered when the instance is durable at as many sites as its profile names, or at the least number that the profile accepts.
 - The same instance again is answered with success and changes nothing. Other content under the same SOP Instance UID becomes a new version: both
   are kept, the newest is given out, and a warning is logged.
+- A data set that arrives whole is stored whatever flaws it has, if its three UIDs can be read. Flaws, such as pixel data that are shorter than
+  they say, are logged and counted. Success and commitment promise the bytes that were received.
 - What is stored never changes. When somebody corrected a study, such as its patient, instances go out with what is right in place of what they
   said.
 
@@ -62,6 +64,12 @@ Instances go out in the transfer syntax that they are stored in, where the peer 
 Endian, if that is possible (see below); not from JPEG Extended with 12 bits, nor from RLE with 32. WADO-RS gives them out as they are stored, too,
 unless `transfer-syntax` names another syntax. C-MOVE and C-GET go on after an instance that failed, and list the failed ones.
 They take unique keys only, without wildcards.
+
+For C-GET the syntax is agreed before the instances are known. Of a context with plain and compressed syntaxes a plain one is accepted, since every
+instance can go out in it. To get compressed instances as they are, propose their syntax in a context of its own.
+
+QIDO-RS always answers with all keys of the level, which is also what `includefield=all` gives. Any other attribute can be named in `includefield`;
+for a study or a series it is that of its first instance. WADO-RS answers with a `Warning` when the instances are of more than one patient.
 
 ## Security
 

@@ -1,9 +1,11 @@
 //! Images in another form: written in another transfer syntax, or made visible. Never for what is stored.
 //!
 //! **Invariants.** Decoders see only files whose nesting was checked, a bounded number at once, of a bounded size. One that panics costs its
-//! own request.
+//! own request. A file is read into memory only when it is its turn, and the turn ends whether or not its peer takes the result.
 
-use bytes::Bytes;
+use std::io::{self, Read};
+
+use bytes::{Bytes, BytesMut};
 use dicom_core::{DataElement, PrimitiveValue, VR, value::PixelFragmentSequence};
 use dicom_dictionary_std::tags;
 use dicom_object::{FileDicomObject, InMemDicomObject, OpenFileOptions, file::ReadPreamble};
@@ -12,76 +14,129 @@ use dicom_pixeldata::{
     image::{DynamicImage, ImageFormat, RgbImage, codecs::jpeg::JpegEncoder, imageops::FilterType},
 };
 use dicom_transfer_syntax_registry::{TransferSyntaxIndex, TransferSyntaxRegistry};
-use tokio::sync::Semaphore;
+use flate2::read::DeflateDecoder;
+use futures::{TryStreamExt, stream::BoxStream};
+use tokio::{sync::Semaphore, task::JoinSet};
 
-use crate::{dataset::DataSet, index::file_start, syntax};
+use crate::{dataset::DataSet, gateway::file_meta, index::file_start, syntax};
 
 /// Largest file that is read as a whole.
-const FILE_BYTES_MAX: usize = 1 << 30;
+const FILE_BYTES_MAX: u64 = 1 << 30;
 /// Files at work at once.
-const AT_ONCE: usize = 4;
+const AT_ONCE: u32 = 4;
+/// A file counts once for each so many bytes. A deflated one may have no more when it is inflated.
+const PLACE_BYTES: u64 = FILE_BYTES_MAX / AT_ONCE as u64;
 /// Photometric interpretation of uncompressed images in which two pixels share their colours.
 pub const HALF_COLOURS: &str = "YBR_FULL_422";
 
-static PLACES: Semaphore = Semaphore::const_new(AT_ONCE);
+static PLACES: Semaphore = Semaphore::const_new(AT_ONCE as usize);
 
 type Object = FileDicomObject<InMemDicomObject>;
 
-/// Refuses what is too large to be converted.
-///
-/// # Errors
-/// In words for people.
-pub fn check_size(bytes: usize) -> Result<(), String> {
-    if bytes <= FILE_BYTES_MAX {
-        return Ok(());
-    }
-    Err(format!("an image of more than {} MiB is given out as it is stored only", FILE_BYTES_MAX >> 20))
+/// A file, or its beginning, that has not been read yet.
+pub struct File {
+    /// Its bytes.
+    pub pieces: BoxStream<'static, io::Result<Bytes>>,
+    /// How many, about.
+    pub size_bytes: u64,
 }
 
-async fn at_work<T: Send + 'static>(work: impl FnOnce() -> Result<T, String> + Send + 'static) -> Result<T, String> {
-    let _place = PLACES.acquire().await.map_err(|error| error.to_string())?;
-    let done = tokio::task::spawn_blocking(work).await;
-    done.map_err(|_| "the image cannot be decoded: its data contradict themselves".to_owned())?
+/// Reads `file` when it is its turn, and does `work` on it.
+async fn at_work<T: Send + 'static>(
+    file: File,
+    work: impl FnOnce(Object) -> Result<T, String> + Send + 'static,
+) -> Result<T, String> {
+    let places = u32::try_from(file.size_bytes.div_ceil(PLACE_BYTES)).ok().filter(|places| *places <= AT_ONCE);
+    let places = places.ok_or_else(|| format!("it has more than {} MiB", FILE_BYTES_MAX >> 20))?;
+    let contradiction = || "the image cannot be decoded: its data contradict themselves".to_owned();
+    // A task of its own, which ends with its caller: the caller is not polled while its peer reads nothing.
+    let mut task = JoinSet::new();
+    task.spawn(async move {
+        let place = PLACES.acquire_many(places.max(1)).await;
+        let file: BytesMut = file.pieces.try_collect().await.map_err(|error| error.to_string())?;
+        let work = move || {
+            let _place = place;
+            work(open(file.freeze())?)
+        };
+        tokio::task::spawn_blocking(work).await.map_err(|_| contradiction())?
+    });
+    task.join_next().await.and_then(Result::ok).ok_or_else(contradiction)?
 }
 
 /// Reads a file whose nesting is no danger to the stack.
-fn open(file: &Bytes) -> Result<Object, String> {
-    check_size(file.len())?;
-    let (name, data_at) = file_start(file).ok_or("it has no beginning that is known")?;
-    if name != syntax::DEFLATED {
-        let read = DataSet::read(&file.slice(data_at..), syntax::form(&name));
-        if let Some(error) = read.error {
-            return Err(error.to_string());
+fn open(file: Bytes) -> Result<Object, String> {
+    let (mut name, data_at) = file_start(&file).ok_or("it has no beginning that is known")?;
+    let mut data = file.slice(data_at..);
+    if name == syntax::DEFLATED {
+        let (mut inflater, mut plain) = (DeflateDecoder::new(&data[..]).take(PLACE_BYTES), Vec::new());
+        inflater.read_to_end(&mut plain).map_err(|error| format!("it cannot be inflated: {error}"))?;
+        if inflater.limit() == 0 {
+            return Err(format!("inflated, it has {} MiB or more", PLACE_BYTES >> 20));
         }
+        (name, data) = (syntax::EXPLICIT_LITTLE.to_owned(), plain.into());
     }
+    if !syntax::decodes(&name) {
+        return Err(format!("nobody here decodes {name}"));
+    }
+    DataSet::check(&data, syntax::form(&name)).map_err(|error| error.to_string())?;
+    // Behind a beginning of our own, so that the library reads what was checked, and in that form.
+    let start = file_meta("0", "0", &name);
     let options = OpenFileOptions::new().read_preamble(ReadPreamble::Always);
-    options.from_reader(&file[..]).map_err(|error| format!("it cannot be read: {error}"))
+    options.from_reader(start.as_slice().chain(&data[..])).map_err(|error| format!("it cannot be read: {error}"))
+}
+
+/// Whether the decoder leaves colours as they are. The library calls all that it has decoded RGB or MONOCHROME2 nevertheless.
+fn keeps_colours(object: &Object) -> bool {
+    let converts = ["50", "51", "110", "111", "112"].map(|end| format!("1.2.840.10008.1.2.4.{end}"));
+    match photometric(object).as_str() {
+        "PALETTE COLOR" => true,
+        "YBR_FULL" => !converts.iter().any(|name| name == object.meta().transfer_syntax()),
+        _ => false,
+    }
+}
+
+/// Decodes compressed pixel data, and lets the attributes say what they are then.
+fn decompress(object: &mut Object) -> Result<(), String> {
+    if syntax::is_plain(object.meta().transfer_syntax()) || object.get(tags::PIXEL_DATA).is_none() {
+        return Ok(());
+    }
+    let colours = object.get(tags::PHOTOMETRIC_INTERPRETATION).filter(|_| keeps_colours(object)).cloned();
+    let plain = TransferSyntaxRegistry.get(syntax::EXPLICIT_LITTLE).ok_or("the library lacks the usual syntax")?;
+    let keeps_planes = syntax::syntax(object.meta().transfer_syntax()).is_some_and(|it| it.frame == syntax::OCTETS);
+    object.transcode(plain).map_err(|error| format!("it cannot be decoded: {error}"))?;
+    object.extend(colours);
+    if object.get(tags::PLANAR_CONFIGURATION).is_some() && !keeps_planes {
+        object.put(DataElement::new(tags::PLANAR_CONFIGURATION, VR::US, PrimitiveValue::from(0_u16)));
+    }
+    // A compressed icon has no place in a plain syntax.
+    let icon = object.get(tags::ICON_IMAGE_SEQUENCE).and_then(|icons| icons.items()?.first()?.get(tags::PIXEL_DATA));
+    if icon.is_some_and(|pixels| pixels.value().fragments().is_some()) {
+        object.remove_element(tags::ICON_IMAGE_SEQUENCE);
+    }
+    Ok(())
 }
 
 /// The data set of a file in another, uncompressed transfer syntax.
 ///
 /// # Errors
 /// It cannot be decoded; in words for people.
-pub async fn rewritten(file: Bytes, to: &str) -> Result<Bytes, String> {
+pub async fn rewritten(file: File, to: &str) -> Result<Bytes, String> {
     let to = to.to_owned();
-    let work = move || {
-        let mut object = open(&file)?;
+    let work = move |mut object: Object| {
         name_colours(&mut object);
         let target = TransferSyntaxRegistry.get(&to).ok_or_else(|| format!("nobody here writes {to}"))?;
-        object.transcode(target).map_err(|error| format!("it cannot be decoded: {error}"))?;
-        let mut data = Vec::with_capacity(file.len());
+        decompress(&mut object)?;
+        let mut data = Vec::new();
         object.write_dataset_with_ts(&mut data, target).map_err(|error| format!("it cannot be written: {error}"))?;
         Ok(Bytes::from(data))
     };
-    at_work(work).await
+    at_work(file, work).await
 }
 
-/// One frame of an image with what describes it.
+/// One frame of a [`File`].
 pub enum Frame {
-    /// Only what is needed of the file.
+    /// The file ends before its pixel data.
     Apart {
-        /// The file up to its pixel data.
-        head: Bytes,
         /// Bytes of the frame, as they are stored.
         bytes: Bytes,
         /// They are compressed.
@@ -89,8 +144,6 @@ pub enum Frame {
     },
     /// All of the file, where it is not known what lies where.
     Whole {
-        /// The file.
-        file: Bytes,
         /// Which frame, from 0 on.
         frame: u32,
     },
@@ -182,11 +235,14 @@ fn with_full_colours(bytes: &[u8]) -> Vec<u8> {
 
 impl Frame {
     /// The pixels of this frame alone.
-    fn decoded<T>(self, then: impl FnOnce(&Object, &DecodedPixelData<'_>) -> Result<T, String>) -> Result<T, String> {
-        let (mut object, frame) = match self {
-            Self::Whole { file, frame } => (open(&file)?, frame),
-            Self::Apart { head, bytes, is_encapsulated } => {
-                let mut object = open(&head)?;
+    fn decoded<T>(
+        self,
+        mut object: Object,
+        then: impl FnOnce(&Object, &DecodedPixelData<'_>) -> Result<T, String>,
+    ) -> Result<T, String> {
+        let frame = match self {
+            Self::Whole { frame } => frame,
+            Self::Apart { bytes, is_encapsulated } => {
                 object.put(DataElement::new(tags::NUMBER_OF_FRAMES, VR::IS, PrimitiveValue::from("1")));
                 let bytes = bytes.to_vec();
                 if is_encapsulated {
@@ -201,10 +257,13 @@ impl Frame {
                     }
                     object.put(DataElement::new(tags::PIXEL_DATA, VR::OW, PrimitiveValue::U8(bytes.into())));
                 }
-                (object, 0)
+                0
             }
         };
         name_colours(&mut object);
+        if keeps_colours(&object) {
+            decompress(&mut object)?;
+        }
         let pixels = object.decode_pixel_data_frame(frame).map_err(|error| format!("it cannot be decoded: {error}"))?;
         then(&object, &pixels)
     }
@@ -214,7 +273,7 @@ impl Frame {
 ///
 /// # Errors
 /// It cannot be decoded; in words for people.
-pub async fn plain_frame(frame: Frame) -> Result<Bytes, String> {
+pub async fn plain_frame(file: File, frame: Frame) -> Result<Bytes, String> {
     let written = |object: &Object, pixels: &DecodedPixelData<'_>| {
         let bits = object.get(tags::BITS_ALLOCATED).and_then(|bits| bits.to_int::<u16>().ok());
         if bits != Some(1) {
@@ -224,14 +283,14 @@ pub async fn plain_frame(frame: Frame) -> Result<Bytes, String> {
         let byte = |eight: &[u8]| eight.iter().rev().fold(0_u8, |byte, pixel| byte << 1 | u8::from(*pixel != 0));
         Ok(pixels.data().chunks(8).map(byte).collect())
     };
-    at_work(move || frame.decoded(written)).await
+    at_work(file, move |object| frame.decoded(object, written)).await
 }
 
 /// A frame as a picture.
 ///
 /// # Errors
 /// It cannot be decoded; in words for people.
-pub async fn picture(frame: Frame, look: Look) -> Result<Bytes, String> {
+pub async fn picture(file: File, frame: Frame, look: Look) -> Result<Bytes, String> {
     let window = match look.window {
         Some((center, width)) => VoiLutOption::Custom(WindowLevel { center, width: width.max(1.0) }),
         None => VoiLutOption::Default,
@@ -244,7 +303,7 @@ pub async fn picture(frame: Frame, look: Look) -> Result<Bytes, String> {
         let image = pixels.to_dynamic_image_with_options(0, &options);
         written(&image.map_err(|error| format!("it cannot be shown: {error}"))?, look)
     };
-    at_work(move || frame.decoded(shown)).await
+    at_work(file, move |object| frame.decoded(object, shown)).await
 }
 
 fn written(image: &DynamicImage, look: Look) -> Result<Bytes, String> {

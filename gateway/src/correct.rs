@@ -5,7 +5,7 @@ use std::io;
 use bytes::{Bytes, BytesMut};
 use flate2::{Compression, read::DeflateDecoder, write::DeflateEncoder};
 use futures::{StreamExt, stream, stream::BoxStream};
-use pacsvault_dicom::{correction::is_correctable, searched};
+use pacsvault_dicom::searched;
 use pacsvault_model::{
     catalog::command::Attribute,
     ids::{Tenant, Uid},
@@ -23,14 +23,13 @@ const HEADER_BYTES_MAX: usize = 64 << 20;
 const PLAIN_BYTES_MAX: u64 = 1 << 30;
 
 impl Gateway {
-    /// What was corrected of a study; nothing of most.
+    /// What was corrected of a study; nothing of most. `for_image` says what of it counts for an image.
     ///
     /// # Errors
     /// Nobody answers.
     pub async fn correction(&self, tenant: &Tenant, study: &Uid) -> Result<Vec<Attribute>, Fault> {
         let found = self.client.correction(tenant, study).await?;
-        let all = found.map(|found| found.attributes().to_vec()).unwrap_or_default();
-        Ok(all.into_iter().filter(|attribute| is_correctable(attribute.tag)).collect())
+        Ok(found.map(|found| found.attributes().to_vec()).unwrap_or_default())
     }
 }
 

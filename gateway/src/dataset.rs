@@ -93,6 +93,8 @@ pub enum Value {
     Bytes(Bytes),
     /// Of a sequence.
     Items(Vec<DataSet>),
+    /// Compressed pixel data as written, with their delimiter: those of an icon.
+    Fragments(Bytes),
 }
 
 /// One element.
@@ -191,7 +193,8 @@ impl Reader<'_> {
                 return Ok(());
             }
             let at = self.at as u64;
-            let value = self.value(vr, length, depth)?;
+            let is_compressed = PIXEL_DATA.contains(&tag) && length == UNDEFINED && &vr != b"SQ";
+            let value = if is_compressed { self.fragments()? } else { self.value(vr, length, depth)? };
             let vr = if matches!(value, Value::Items(_)) { *b"SQ" } else { vr };
             into.elements.push(Element { tag, vr, value, at });
         }
@@ -214,6 +217,17 @@ impl Reader<'_> {
         let value = self.bytes.slice(self.at..end);
         self.at = end;
         Ok(Value::Bytes(value))
+    }
+
+    fn fragments(&mut self) -> Result<Value, Malformed> {
+        let start = self.at;
+        loop {
+            match self.head()? {
+                (ITEM, _, length) => self.at = self.end_of(length)?,
+                (SEQUENCE_END, ..) => return Ok(Value::Fragments(self.bytes.slice(start..self.at))),
+                _ => return Err(self.bad("something else stands between fragments")),
+            }
+        }
     }
 
     fn end_of(&self, length: u32) -> Result<usize, Malformed> {
@@ -266,6 +280,15 @@ impl DataSet {
             (None, Some((.., at))) => Err(Malformed { at, why: "pixel data have no place here" }),
             (None, None) => Ok(read.data_set),
         }
+    }
+
+    /// Looks at the lengths and the nesting of all of it, also of its pixel data and of what follows them.
+    ///
+    /// # Errors
+    /// It cannot be read to its end.
+    pub fn check(bytes: &Bytes, form: Form) -> Result<(), Malformed> {
+        // As an item is read.
+        Reader { bytes, at: 0, form }.elements(&mut Self::default(), Some(bytes.len()), 1)
     }
 
     /// The element with this tag.
@@ -349,7 +372,7 @@ impl DataSet {
                     }
                     *bytes = text.into();
                 }
-                Value::Bytes(_) => {}
+                Value::Bytes(_) | Value::Fragments(_) => {}
             }
         }
     }
@@ -385,6 +408,7 @@ impl DataSet {
         for element in elements {
             let value = match &element.value {
                 Value::Bytes(bytes) => value_of(element.vr, bytes),
+                Value::Fragments(bytes) => bytes.to_vec(),
                 Value::Items(items) => {
                     let mut inner = Vec::new();
                     for item in items {
@@ -396,7 +420,8 @@ impl DataSet {
                     inner
                 }
             };
-            let length = u32::try_from(value.len()).unwrap_or(UNDEFINED);
+            let is_delimited = matches!(element.value, Value::Fragments(_));
+            let length = u32::try_from(value.len()).ok().filter(|_| !is_delimited).unwrap_or(UNDEFINED);
             put_tag(&mut out, element.tag, form);
             if !form.explicit {
                 form.put_u32(&mut out, length);
@@ -469,7 +494,18 @@ mod tests {
     fn deep_nesting_ends_with_an_error() {
         let deep =
             [0x08, 0, 0x99, 0x11, 0xff, 0xff, 0xff, 0xff, 0xfe, 0xff, 0, 0xe0, 0xff, 0xff, 0xff, 0xff].repeat(100_000);
+        let behind_pixels = [&[0xe0, 0x7f, 0x10, 0, 2, 0, 0, 0, 7, 7], &deep[..]].concat();
+        assert!(DataSet::check(&behind_pixels.into(), IMPLICIT).expect_err("too deep").why.contains("deep"));
         assert!(DataSet::whole(&deep.into(), IMPLICIT).expect_err("too deep").why.contains("deep"));
+    }
+
+    #[test]
+    fn a_compressed_icon_is_passed_over_and_written_as_it_was() {
+        let icon = b"\xe0\x7f\x10\0OB\0\0\xff\xff\xff\xff\xfe\xff\0\xe0\x02\0\0\0\xff\xd8\xfe\xff\xdd\xe0\0\0\0\0";
+        let header = [&b"\x88\0\0\x02SQ\0\0\x26\0\0\0\xfe\xff\0\xe0\x1e\0\0\0"[..], icon].concat();
+        let read = DataSet::read(&[&header[..], icon].concat().into(), EXPLICIT);
+        assert_eq!(read.pixels.map(|(.., at)| at), Some(header.len() as u64 + 12));
+        assert_eq!(read.data_set.write_as_read(EXPLICIT), header);
     }
 
     proptest! {

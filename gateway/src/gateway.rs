@@ -66,6 +66,11 @@ impl Gateway {
         metrics::counter!("pacsvault_gateway_stored_total", "peer" => peer.title.clone()).increment(1);
         metrics::counter!("pacsvault_gateway_stored_bytes_total", "peer" => peer.title.clone())
             .increment(acked.receipt.size_bytes);
+        if !header.notes.is_empty() {
+            metrics::counter!("pacsvault_gateway_flawed_images_total", "peer" => peer.title.clone()).increment(1);
+            let flaws = header.notes.join("; ");
+            tracing::warn!(instance = %header.instance, flaws, "an image with flaws was stored as it came");
+        }
         if acked.first && acked.receipt.version.0 > 1 {
             metrics::counter!("pacsvault_gateway_changed_instances_total").increment(1);
             tracing::warn!(

@@ -30,7 +30,7 @@ use serde_json::{Value as Json, value::RawValue};
 use crate::{convert::HALF_COLOURS, dataset::DataSet, json, syntax};
 
 /// Changes whenever the same image gets another entry: older ones are made anew.
-const FORM: u32 = 2;
+const FORM: u32 = 3;
 /// First piece of an image that is read for its header; a second one is longer.
 const HEAD_BYTES: [u64; 3] = [64 << 10, 1 << 20, 64 << 20];
 /// Headers read at once.
@@ -259,6 +259,12 @@ impl Watcher {
         if !self.is_known {
             self.head = head.into();
         }
+    }
+
+    /// Whether a file of `size_bytes`, which has passed, ends before its pixel data do.
+    pub fn is_cut_off(&self, size_bytes: u64) -> bool {
+        self.plain.is_some_and(|(at, length)| at + length > size_bytes)
+            || self.frames.as_ref().is_some_and(|frames| !frames.ended)
     }
 
     /// The entry of a file of `size_bytes`; `None` when its header is too long.
@@ -548,7 +554,7 @@ pub fn file_start(head: &[u8]) -> Option<(String, usize)> {
     if head.get(128..132) != Some(b"DICM") {
         return None;
     }
-    let meta = Bytes::copy_from_slice(head.get(132..)?);
+    let meta = head.get(132..)?;
     let mut at = 0;
     let mut syntax = None;
     // Elements of group 2 are written with their representation, always.

@@ -3,7 +3,7 @@
 //! **Invariants.** Success is what the vault's receipt says, and nothing else. What is stored is what was received, byte for byte, behind what
 //! makes a file of it. Of an image no more is held here than its header and some pieces. An image that breaks off is not stored.
 
-use std::{io, sync::Arc};
+use std::{io, sync::Arc, time::Duration};
 
 use bytes::{Bytes, BytesMut};
 use futures::{Stream, StreamExt, stream};
@@ -12,7 +12,10 @@ use pacsvault_coordinator::PutHeader;
 use pacsvault_dicom::{Header, read, read_start};
 use pacsvault_model::ids::Uid;
 use pacsvault_ports::peer::Fault;
-use tokio::sync::Mutex;
+use tokio::{
+    sync::{Mutex, Semaphore},
+    time::timeout,
+};
 
 use crate::{
     config::Peer,
@@ -25,6 +28,12 @@ use crate::{
 const FIRST_LOOK_BYTES: usize = 64 << 10;
 /// Longest header: what makes the key stands behind it.
 const HEADER_BYTES_MAX: usize = 64 << 20;
+/// A header beyond this is a long one, which hardly an image has.
+const LONG_HEADER_BYTES: usize = 1 << 20;
+/// Long headers that are read at once: 512 MiB. Further ones wait, and no other image does.
+static LONG_HEADERS: Semaphore = Semaphore::const_new(8);
+/// So long for one of them, with its wait: the longest at 5 Mbit/s.
+const LONG_HEADER_WITHIN: Duration = Duration::from_secs(120);
 
 const CLASS: u32 = 0x0008_0016;
 
@@ -79,6 +88,31 @@ fn missing_start(start: &[u8], header: &Header) -> Vec<u8> {
     }
 }
 
+type File = stream::Fuse<stream::BoxStream<'static, io::Result<Bytes>>>;
+
+/// Reads `file` on into `start` until its header is there; `None` when it is not within `bytes_max`.
+async fn header_within(file: &mut File, start: &mut BytesMut, bytes_max: usize) -> Result<Option<Header>, Refusal> {
+    while start.len() < bytes_max {
+        let look_at = (start.len() * 4).clamp(FIRST_LOOK_BYTES, bytes_max);
+        while start.len() < look_at {
+            let Some(piece) = file.next().await else { return Ok(Some(read(&start[..], start.len() as u64)?)) };
+            start.extend_from_slice(&piece?);
+        }
+        if let Some(header) = read_start(start) {
+            return Ok(Some(header));
+        }
+    }
+    Ok(None)
+}
+
+async fn long_header(file: &mut File, start: &mut BytesMut) -> Result<Header, Refusal> {
+    let _place = LONG_HEADERS.acquire().await;
+    match header_within(file, start, HEADER_BYTES_MAX).await? {
+        Some(header) => Ok(header),
+        None => Ok(read(&start[..], start.len() as u64)?),
+    }
+}
+
 /// Who sends, and what they say of it.
 pub struct Sender<'a> {
     /// What counts for them.
@@ -101,23 +135,10 @@ impl Gateway {
     ) -> Result<Ingested, Refusal> {
         let mut file = file.boxed().fuse();
         let mut start = BytesMut::new();
-        let (mut look_at, mut is_whole) = (FIRST_LOOK_BYTES, false);
-        let header = loop {
-            match file.next().await.transpose()? {
-                Some(piece) => start.extend_from_slice(&piece),
-                None => is_whole = true,
-            }
-            if is_whole {
-                break read(&start[..], start.len() as u64)?;
-            }
-            if start.len() >= look_at {
-                if let Some(header) = read_start(&start) {
-                    break header;
-                }
-                if start.len() > HEADER_BYTES_MAX {
-                    break read(&start[..], start.len() as u64)?;
-                }
-                look_at = start.len() * 4;
+        let mut header = match header_within(&mut file, &mut start, LONG_HEADER_BYTES).await? {
+            Some(header) => header,
+            None => {
+                timeout(LONG_HEADER_WITHIN, long_header(&mut file, &mut start)).await.map_err(io::Error::from)??
             }
         };
         if sender.study.is_some_and(|study| study != header.study) {
@@ -149,6 +170,9 @@ impl Gateway {
         let series = (sender.peer.tenant.clone(), header.study.clone(), header.series.clone());
         let (attempt, size_bytes) = (acked.receipt.instance.to_string(), acked.receipt.size_bytes);
         let watcher = watcher.lock().await.take();
+        if watcher.as_ref().is_some_and(|watcher| watcher.is_cut_off(size_bytes)) {
+            header.notes.push("it ends before its pixel data do".to_owned());
+        }
         if let Some(entry) = watcher.and_then(|watcher| watcher.end(&header.instance, attempt, size_bytes)) {
             self.index.add(series, entry);
         }

@@ -84,6 +84,7 @@ fn element(element: &Element, form: Form, charset: Charset) -> Json {
             }
             return Json::Object(object);
         }
+        Value::Fragments(_) => return Json::Object(object),
         Value::Bytes(bytes) => bytes,
     };
     let value = match &vr {

@@ -20,6 +20,7 @@ pub mod gateway;
 pub mod index;
 pub mod ingest;
 pub mod json;
+mod lobby;
 pub mod ops;
 pub mod syntax;
 pub mod tls;

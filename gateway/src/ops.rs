@@ -9,10 +9,11 @@ use tokio::net::TcpListener;
 use crate::gateway::Gateway;
 
 /// What is counted for each peer, with its meaning.
-const OF_PEERS: [(&str, &str); 4] = [
+const OF_PEERS: [(&str, &str); 5] = [
     ("pacsvault_gateway_stored_total", "Images that were stored."),
     ("pacsvault_gateway_stored_bytes_total", "Their bytes."),
     ("pacsvault_gateway_refused_images_total", "Images that were not stored; the log says why."),
+    ("pacsvault_gateway_flawed_images_total", "Images stored as they came though something is wrong with them."),
     ("pacsvault_gateway_sent_total", "Images that were sent, or tried to be, by who asked for it."),
 ];
 /// What is measured of all, with its meaning.

@@ -24,7 +24,8 @@ pub struct Syntax {
     pub decodes: bool,
 }
 
-const OCTETS: &str = "application/octet-stream";
+/// Media type of frames that no picture format names.
+pub const OCTETS: &str = "application/octet-stream";
 
 const fn row(uid: &'static str, name: &'static str, frame: &'static str, decodes: bool) -> Syntax {
     Syntax { uid, name, frame, decodes }
@@ -81,6 +82,11 @@ pub const SYNTAXES: [Syntax; 44] = [
 /// The entry of a transfer syntax.
 pub fn syntax(uid: &str) -> Option<&'static Syntax> {
     SYNTAXES.iter().find(|syntax| syntax.uid == uid)
+}
+
+/// Whether images in this syntax can be made visible, and written uncompressed.
+pub fn decodes(uid: &str) -> bool {
+    syntax(uid).is_some_and(|syntax| syntax.decodes)
 }
 
 /// Whether pixel data are stored as they are shown.

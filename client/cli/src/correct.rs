@@ -2,14 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use pacsvault_client::{Client, correct::REASON};
+use pacsvault_client::correct::{PATIENT_ID, reason, said};
 use pacsvault_dicom::{correction::is_correctable, keyword, searched_by_name};
 use pacsvault_model::{
     catalog::{SealedInstance, command::Attribute},
-    ids::Uid,
-    limits::LIST_ROWS_MAX,
+    documents::MEANT_PATIENTS,
 };
-use pacsvault_ports::peer::{Find, FindLevel, Freshness, Scope};
 use serde_json::{Map, Value, json};
 
 use super::{
@@ -18,29 +16,6 @@ use super::{
     failure::Failure,
     output::{counted, remark, table, time_text},
 };
-
-const PATIENT_ID: u32 = 0x0010_0020;
-const ISSUER: u32 = 0x0010_0021;
-const STUDY: u32 = 0x0020_000d;
-/// What tells one patient from another, and is taken over when they are merged.
-const IDENTITY: [u32; 5] = [0x0010_0010, PATIENT_ID, 0x0010_0021, 0x0010_0030, 0x0010_0040];
-
-fn reason(sealed: &SealedInstance) -> &str {
-    sealed.attributes().iter().find(|attribute| attribute.tag == REASON).map_or("", |reason| &reason.value)
-}
-
-/// What a correction says.
-fn said(sealed: &SealedInstance) -> Vec<Attribute> {
-    sealed.attributes().iter().filter(|attribute| is_correctable(attribute.tag)).cloned().collect()
-}
-
-/// Everything that ever counted, oldest first.
-async fn history(client: &Client, study: &Uid) -> Result<Vec<SealedInstance>, Failure> {
-    match client.correction(&client.config().tenant, study).await? {
-        Some(newest) => Ok(client.versions_of(&newest).await?),
-        None => Ok(Vec::new()),
-    }
-}
 
 /// What counted after version `number`: of 0, and of none that is known, nothing but the images.
 fn after(history: &[SealedInstance], number: u32) -> Result<Vec<Attribute>, Failure> {
@@ -53,34 +28,66 @@ fn after(history: &[SealedInstance], number: u32) -> Result<Vec<Attribute>, Fail
     }
 }
 
+/// What a further correction begins with: all that counts now, for the images that it counts for, or else for those `of` these patients.
+fn carried_on(mut present: Vec<Attribute>, of: &[String]) -> Result<Vec<Attribute>, Failure> {
+    let value = |tag| present.iter().find(|it| it.tag == tag).map(|it| it.value.clone());
+    let mut meant: BTreeSet<String> = of.iter().cloned().collect();
+    if let Some(before) = value(MEANT_PATIENTS) {
+        // Images that came with the corrected ID are of that patient, too.
+        let corrected = value(PATIENT_ID).filter(|id| !id.is_empty());
+        let all: BTreeSet<String> = before.split('\\').map(str::to_owned).chain(corrected).collect();
+        if !meant.is_subset(&all) {
+            return Err(Failure::usage(format!(
+                "a study has one correction, and this one's is for the images of {all:?}"
+            ))
+            .hint("`--back-to 0` takes it back; then correct anew"));
+        }
+        meant = all;
+    }
+    present.retain(|attribute| attribute.tag != MEANT_PATIENTS);
+    if !meant.is_empty() {
+        present.push(Attribute { tag: MEANT_PATIENTS, value: Vec::from_iter(meant).join("\\") });
+    }
+    Ok(present)
+}
+
 fn show(context: &Context, history: &[SealedInstance]) {
     let mut rows = Vec::new();
     for sealed in history {
-        let all = said(sealed);
+        let mut all = said(sealed);
+        let meant = all.iter().find(|it| it.tag == MEANT_PATIENTS).map(|it| it.value.clone());
+        all.retain(|it| is_correctable(it.tag));
         if context.out.json {
             let attributes: Map<String, Value> =
                 all.iter().map(|it| (keyword(it.tag), it.value.as_str().into())).collect();
             context.out.value(&json!({
                 "correction": sealed.version.0, "time_ms": sealed.time.0, "asked_for_by": sealed.origin.to_string(), "attributes": attributes,
-                "why": reason(sealed),
+                "why": reason(sealed), "of": meant,
             }));
         }
         let all: Vec<String> = all.iter().map(|it| format!("{}={}", keyword(it.tag), it.value)).collect();
         let what = if all.is_empty() { "what the images say".to_owned() } else { all.join(" ") };
         let by = sealed.origin.to_string();
-        rows.push(vec![sealed.version.to_string(), time_text(sealed.time.0), by, what, reason(sealed).to_owned()]);
+        rows.push(vec![
+            sealed.version.to_string(),
+            time_text(sealed.time.0),
+            by,
+            meant.unwrap_or_default(),
+            what,
+            reason(sealed).to_owned(),
+        ]);
     }
     if rows.is_empty() {
         remark("note: nothing was ever corrected: the images count");
     } else if !context.out.json {
-        context.out.say(table(&["CORRECTION", "TIME", "ASKED FOR BY", "WHAT COUNTS", "WHY"], &rows));
+        context.out.say(table(&["CORRECTION", "TIME", "ASKED FOR BY", "IMAGES OF", "WHAT COUNTS", "WHY"], &rows));
     }
 }
 
 /// Corrects a study, or shows what was corrected.
 pub async fn correct(context: &Context, args: Correct) -> Result<(), Failure> {
     let client = context.connect()?;
-    let known = history(&client, &args.study).await?;
+    let known = client.corrections(&args.study).await?;
     let Some(why) = &args.why else {
         if args.terms.is_empty() && args.back_to.is_none() {
             show(context, &known);
@@ -93,7 +100,7 @@ pub async fn correct(context: &Context, args: Correct) -> Result<(), Failure> {
     let mut right = match args.back_to {
         Some(number) => after(&known, number)?,
         None if args.terms.is_empty() => return Err(Failure::usage("say what is right, as PatientID=4711")),
-        None => known.last().map(said).unwrap_or_default(),
+        None => carried_on(known.last().map(said).unwrap_or_default(), &args.of)?,
     };
     for term in &args.terms {
         let (name, value) =
@@ -106,126 +113,34 @@ pub async fn correct(context: &Context, args: Correct) -> Result<(), Failure> {
         right.retain(|attribute| attribute.tag != tag);
         right.push(Attribute { tag, value: value.to_owned() });
     }
-    if client.list(Scope::Study(args.study.clone()), Vec::new()).await?.instances.is_empty() {
-        return Err(Failure::failed("PV-NOT-FOUND", format!("nothing is stored in study {}", args.study)));
+    let patients = client.patients_shown(&args.study).await?;
+    if patients.is_empty() {
+        return Err(Failure::failed("PV-NOT-FOUND", format!("no image is stored in study {}", args.study)));
     }
-    let patients = patients_in(&client, &args.study).await.unwrap_or_default();
-    if patients.len() > 1 && right.iter().any(|attribute| IDENTITY.contains(&attribute.tag)) {
-        let all: Vec<String> = patients.into_iter().map(|id| format!("{id:?}")).collect();
-        remark(format!(
-            "note: the study has images of the patients {}, and all of them are corrected",
-            all.join(" and ")
-        ));
+    let is_clear = patients.len() == 1 || right.is_empty() || right.iter().any(|it| it.tag == MEANT_PATIENTS);
+    if !is_clear || args.of.iter().any(|id| !patients.contains(id)) {
+        return Err(Failure::usage(format!("the images of this study have the patient IDs {patients:?}"))
+            .hint("say whose images are meant: --of ID, once for each"));
     }
     client.correct(&args.study, right, why).await?;
-    show(context, &history(&client, &args.study).await?);
+    show(context, &client.corrections(&args.study).await?);
     Ok(())
-}
-
-/// Studies of the patient with this ID, each with what it says.
-async fn studies_of(client: &Client, id: &str) -> Result<Vec<Vec<Attribute>>, Failure> {
-    if id.is_empty() || id.contains(['*', '?', '\\']) {
-        return Err(Failure::usage(format!("{id:?} is no patient's ID")));
-    }
-    studies(client, Attribute { tag: PATIENT_ID, value: id.to_owned() }).await
-}
-
-/// All studies that match one key.
-async fn studies(client: &Client, key: Attribute) -> Result<Vec<Vec<Attribute>>, Failure> {
-    let mut find = Find {
-        tenant: client.config().tenant.clone(),
-        level: FindLevel::Study,
-        wanted: vec![key],
-        fuzzy: false,
-        order: None,
-        skip_rows: 0,
-        page_token: Vec::new(),
-        rows_max: LIST_ROWS_MAX,
-        count: false,
-        freshness: Freshness::Linearizable,
-    };
-    let mut found = Vec::new();
-    loop {
-        let page = client.search(find.clone()).await?;
-        found.extend(page.rows);
-        find.page_token = page.next_page_token;
-        if find.page_token.is_empty() {
-            return Ok(found);
-        }
-    }
-}
-
-fn value(row: &[Attribute], tag: u32) -> &str {
-    row.iter().find(|attribute| attribute.tag == tag).map_or("", |attribute| &attribute.value)
-}
-
-fn uid(row: &[Attribute]) -> Option<Uid> {
-    value(row, STUDY).parse().ok()
-}
-
-/// Refuses an ID that patients of several issuers have.
-fn is_one_patient(id: &str, studies: &[Vec<Attribute>]) -> Result<(), Failure> {
-    let issuers: BTreeSet<&str> = studies.iter().map(|row| value(row, ISSUER)).collect();
-    if issuers.len() < 2 {
-        return Ok(());
-    }
-    let names: Vec<String> = issuers.into_iter().map(|issuer| format!("{issuer:?}")).collect();
-    Err(Failure::usage(format!("patients of several issuers have the ID {id}: {}", names.join(", ")))
-        .hint("`pacsvault correct STUDY` corrects single studies"))
-}
-
-/// IDs of the patients whose images a study has.
-async fn patients_in(client: &Client, study: &Uid) -> Result<BTreeSet<String>, Failure> {
-    let rows = studies(client, Attribute { tag: STUDY, value: study.to_string() }).await?;
-    Ok(rows.iter().map(|row| value(row, PATIENT_ID).to_owned()).collect())
-}
-
-/// `attributes` with the identity that `from` tells, and with none where it tells nothing.
-fn with_identity(mut attributes: Vec<Attribute>, from: &[Attribute]) -> Vec<Attribute> {
-    attributes.retain(|attribute| !IDENTITY.contains(&attribute.tag));
-    attributes.extend(from.iter().filter(|attribute| IDENTITY.contains(&attribute.tag)).cloned());
-    attributes
 }
 
 /// Gives all studies of one patient to another, or takes that back.
 pub async fn merge(context: &Context, args: Merge) -> Result<(), Failure> {
     let client = context.connect()?;
-    let why = format!("patient {} merged into {}", args.from, args.into);
-    let of_target = studies_of(&client, &args.into).await?;
-    let mut changed = 0_usize;
-    if args.undo {
-        for study in of_target.iter().filter_map(|row| uid(row)) {
-            let known = history(&client, &study).await?;
-            let present = known.last().map(said).unwrap_or_default();
-            // Later corrections of other things stay.
-            let is_it = |one: &&SealedInstance| {
-                reason(one) == why && with_identity(Vec::new(), &said(one)) == with_identity(Vec::new(), &present)
-            };
-            let Some(merged) = known.iter().rev().find(is_it) else { continue };
-            let before = after(&known, merged.version.0 - 1)?;
-            client.correct(&study, with_identity(present, &before), &format!("taken back: {why}")).await?;
-            changed += 1;
-        }
+    let changed = if args.undo {
+        client.unmerge(&args.from, &args.into).await?.len()
     } else {
-        let of_source = studies_of(&client, &args.from).await?;
-        is_one_patient(&args.into, &of_target)?;
-        is_one_patient(&args.from, &of_source)?;
-        let target = of_target.first().ok_or_else(|| {
-            Failure::failed("PV-NOT-FOUND", format!("there is no study of a patient with the ID {}", args.into))
-                .hint("`pacsvault correct STUDY PatientID=…` gives a single study another ID")
-        })?;
-        let identity = IDENTITY.map(|tag| Attribute { tag, value: value(target, tag).to_owned() });
-        for study in of_source.iter().filter_map(|row| uid(row)) {
-            let others = patients_in(&client, &study).await?;
-            if let Some(other) = others.iter().find(|id| **id != args.from && **id != args.into) {
-                remark(format!("note: study {study} was left alone: it has images of the patient {other:?}, too"));
-                continue;
-            }
-            let right = history(&client, &study).await?.last().map(said).unwrap_or_default();
-            client.correct(&study, with_identity(right, &identity), &why).await?;
-            changed += 1;
+        let merged = client.merge(&args.from, &args.into).await?;
+        for study in &merged.left_alone {
+            remark(format!(
+                "note: study {study} was left alone: it has images of another patient, too; `pacsvault correct {study} --of ID` corrects it"
+            ));
         }
-    }
+        merged.studies.len()
+    };
     let value = json!({"from": args.from, "into": args.into, "undone": args.undo, "studies": changed});
     context.out.either(&value, || match (changed, args.undo) {
         (0, false) => format!("there is no study of a patient with the ID {}", args.from),
@@ -234,4 +149,20 @@ pub async fn merge(context: &Context, args: Merge) -> Result<(), Failure> {
         (_, true) => format!("{} belong to {} again", counted(changed, "study"), args.from),
     });
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_further_correction_is_for_the_same_patient_and_no_other() {
+        let with = |meant: &str| {
+            [(PATIENT_ID, "2"), (MEANT_PATIENTS, meant)]
+                .map(|(tag, value)| Attribute { tag, value: value.to_owned() })
+                .to_vec()
+        };
+        assert_eq!(carried_on(with("1"), &[]).ok(), Some(with("1\\2")));
+        assert!(carried_on(with("1"), &["3".to_owned()]).is_err());
+    }
 }

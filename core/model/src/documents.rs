@@ -6,6 +6,8 @@ use crate::ids::{Leaf, ObjectKey, Tenant, Uid};
 pub const SERIES_INDEX: &str = "application/vnd.pacsvault.series-index";
 /// The correction of a study: its attributes count in place of those of all images of the study. Its versions are the history of that.
 pub const CORRECTION: &str = "application/vnd.pacsvault.correction";
+/// Other Patient IDs. In a correction: the IDs in the images that it is meant for, with `\` between them. Without it, all are meant.
+pub const MEANT_PATIENTS: u32 = 0x0010_1000;
 
 /// Key of the correction of a study.
 ///

@@ -7,7 +7,7 @@
 use std::{
     collections::HashMap,
     io,
-    net::SocketAddr,
+    net::{IpAddr, SocketAddr},
     sync::{Arc, Mutex, PoisonError},
     time::Duration,
 };
@@ -16,9 +16,7 @@ use pacsvault_ports::BoxFuture;
 use tokio::{
     io::{AsyncRead, AsyncWrite, AsyncWriteExt},
     net::{TcpListener, TcpStream},
-    sync::Semaphore,
     task::JoinSet,
-    time::timeout,
 };
 use tokio_rustls::TlsAcceptor;
 
@@ -31,21 +29,16 @@ use crate::{
     classes::{RETIRED, STORAGE},
     config::{Peer, Right},
     gateway::Gateway,
+    lobby::Lobby,
     syntax::{EXPLICIT_LITTLE, IMPLICIT_LITTLE, syntax},
     tls,
 };
 
-/// How long a peer may take to say what it wants (`SPEC: PS3.8 §9.1.4`, ARTIM).
-const PROPOSAL_FOR: Duration = Duration::from_secs(30);
-/// Connections that have not said yet what they want.
-const STRANGERS_MAX: usize = 1_024;
 /// Requests of one association that are answered at once, when the peer agreed on more than one.
 const WINDOW_MAX: u16 = 16;
 /// Places for requests of peers that agreed on none: one that sends too early waits, and nothing is lost.
 const WINDOW_MIN: u16 = 4;
 const PATIENCE: Patience = Patience { idle: Duration::from_secs(15 * 60), silence: Duration::from_secs(60) };
-/// Pause when the system gives no connection.
-const ACCEPT_AGAIN: Duration = Duration::from_millis(20);
 
 /// Verification.
 pub const ECHO: &str = "1.2.840.10008.1.1";
@@ -76,74 +69,70 @@ pub fn is_storage(class: &str, private: bool) -> bool {
 
 /// Accepts connections until the gateway stops, and ends when their associations have. `with_tls`: each begins with a handshake.
 pub async fn listen(gateway: Arc<Gateway>, listener: TcpListener, with_tls: bool) {
-    let strangers = Arc::new(Semaphore::new(STRANGERS_MAX));
+    let mut lobby = Lobby::new(listener);
     let places = Arc::new(Places { most: gateway.config().dicom.associations, taken: Mutex::default() });
     let mut stopped = std::pin::pin!(gateway.stopped());
     let mut running = JoinSet::new();
     loop {
-        let (stream, from) = tokio::select! {
-            accepted = listener.accept() => match accepted {
-                Ok(accepted) => accepted,
-                Err(_) => {
-                    tokio::time::sleep(ACCEPT_AGAIN).await;
-                    continue;
-                }
-            },
+        let (stream, stranger) = tokio::select! {
+            accepted = lobby.accept() => accepted,
             Some(_) = running.join_next(), if !running.is_empty() => continue,
             () = &mut stopped => break,
         };
-        // Beyond that number nobody gets an answer, which costs nothing.
-        let Ok(stranger) = strangers.clone().try_acquire_owned() else { continue };
-        let (gateway, places) = (gateway.clone(), places.clone());
+        let (gateway, places, from) = (gateway.clone(), places.clone(), stranger.from);
         running.spawn(async move {
-            let agreed = timeout(PROPOSAL_FOR, greet(&gateway, stream, from, with_tls, &places)).await;
-            drop(stranger);
-            match agreed {
-                Ok(Ok(Some(agreed))) => agreed.await,
-                Ok(Ok(None)) => {}
-                Ok(Err(error)) => tracing::info!(%from, %error, "no association was made"),
-                Err(_) => tracing::info!(%from, "no association was asked for in time"),
+            match stranger.during(greet(&gateway, stream, from, with_tls, &places)).await {
+                Some(Ok(Some(agreed))) => agreed.await,
+                Some(Ok(None)) => {}
+                Some(Err(error)) => tracing::info!(%from, %error, "no association was made"),
+                None => tracing::info!(%from, "no association was asked for in time"),
             }
         });
     }
-    drop(listener);
+    drop(lobby);
     while running.join_next().await.is_some() {}
 }
 
-/// Associations by the title of who has them.
+/// Who has an association.
+#[derive(Clone, PartialEq, Eq)]
+struct Holder {
+    title: String,
+    /// Where it is, if the configuration does not know its title: then it can make up any number of them.
+    unlisted_at: Option<IpAddr>,
+}
+
+/// All associations of a door.
 struct Places {
     most: usize,
-    taken: Mutex<HashMap<String, usize>>,
+    taken: Mutex<Vec<Holder>>,
 }
 
 /// One of them; free again when it is dropped.
 struct Place {
     of: Arc<Places>,
-    title: String,
+    holder: Holder,
 }
 
 impl Places {
-    /// A place for a peer, of which one title has at most a quarter.
-    fn take(self: &Arc<Self>, title: &str) -> Option<Place> {
+    /// A place for a peer. One title has at most a quarter of them, and the unlisted titles of one address half.
+    fn take(self: &Arc<Self>, holder: Holder) -> Option<Place> {
         let mut taken = self.taken.lock().unwrap_or_else(PoisonError::into_inner);
-        let all: usize = taken.values().sum();
-        let own = taken.get(title).copied().unwrap_or(0);
-        if all >= self.most || own >= self.most.div_ceil(4) {
+        let of_title = taken.iter().filter(|one| one.title == holder.title).count();
+        let of_address = taken.iter().filter(|one| one.unlisted_at.is_some() && one.unlisted_at == holder.unlisted_at);
+        if taken.len() >= self.most || of_title >= self.most.div_ceil(4) || of_address.count() >= self.most.div_ceil(2)
+        {
             return None;
         }
-        taken.insert(title.to_owned(), own + 1);
-        Some(Place { of: self.clone(), title: title.to_owned() })
+        taken.push(holder.clone());
+        Some(Place { of: self.clone(), holder })
     }
 }
 
 impl Drop for Place {
     fn drop(&mut self) {
         let mut taken = self.of.taken.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(own) = taken.get_mut(&self.title) {
-            *own -= 1;
-            if *own == 0 {
-                taken.remove(&self.title);
-            }
+        if let Some(at) = taken.iter().position(|one| *one == self.holder) {
+            taken.swap_remove(at);
         }
     }
 }
@@ -157,8 +146,6 @@ async fn greet(
     with_tls: bool,
     places: &Arc<Places>,
 ) -> io::Result<Option<Running>> {
-    // Answers are small, and the sender waits for each.
-    stream.set_nodelay(true)?;
     if !with_tls {
         return agree(gateway, stream, from, false, places).await;
     }
@@ -183,7 +170,8 @@ async fn agree<S: AsyncRead + AsyncWrite + Send + Unpin + 'static>(
     let config = gateway.config();
     let peer = config.peer(&terms.calling).clone();
     // One that forgets to close its associations keeps no others out.
-    let place = places.take(&terms.calling);
+    let unlisted_at = (!config.peers.contains_key(&terms.calling)).then_some(from.ip());
+    let place = places.take(Holder { title: terms.calling.clone(), unlisted_at });
     let refused = if terms.foreign.is_some() {
         terms.foreign
     } else if config.dicom.check_title && terms.called != config.dicom.title {

@@ -136,6 +136,7 @@ pub struct Association {
     waiting: Mutex<HashMap<u16, oneshot::Sender<Answer>>>,
     cancelled: Mutex<HashMap<u16, Arc<AtomicBool>>>,
     over: AtomicBool,
+    released: AtomicBool,
 }
 
 /// A request of the other side.
@@ -212,6 +213,7 @@ impl Association {
             waiting: Mutex::default(),
             cancelled: Mutex::default(),
             over: AtomicBool::new(false),
+            released: AtomicBool::new(false),
         })
     }
 
@@ -342,6 +344,9 @@ impl Association {
 
     /// Ends it in order, as far as the peer lets us.
     pub async fn release(&self) {
+        if self.released.swap(true, Ordering::Relaxed) {
+            return;
+        }
         let mut outgoing = self.outgoing.lock().await;
         // Whoever has gone already has ended it, too.
         let _ = self.write(&mut outgoing, &pdu::release()).await;

@@ -8,7 +8,7 @@ use std::{
     collections::{BTreeMap, HashMap, HashSet},
     io,
     sync::Arc,
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use futures::{StreamExt, stream};
@@ -159,20 +159,23 @@ impl Gateway {
             let tenants: HashSet<Tenant> =
                 config.peers.values().chain([&config.others]).map(|peer| peer.tenant.clone()).collect();
             for tenant in tenants {
-                let jobs = match self.open_jobs(&tenant).await {
+                let mut jobs = match self.open_jobs(&tenant).await {
                     Ok(jobs) => jobs,
                     Err(fault) => {
                         tracing::warn!(%tenant, %fault, "requests for commitment cannot be listed; it is tried again");
                         continue;
                     }
                 };
+                jobs.sort_by_key(|job| job.tried_millis);
                 // One peer that is switched off holds up its own reports only.
                 let mut by_peer: BTreeMap<String, Vec<Job>> = BTreeMap::new();
                 for job in jobs.into_iter().filter(|job| job.is_due(wall_now().0)) {
                     by_peer.entry(job.peer.clone()).or_default().push(job);
                 }
                 let peers = stream::iter(by_peer.into_values()).for_each_concurrent(PEERS_AT_ONCE, |jobs| async {
-                    for job in jobs {
+                    // The others wait for the end of this look. What is left is still due at the next one.
+                    let began = Instant::now();
+                    for job in jobs.into_iter().take_while(|_| began.elapsed() < LOOK_EVERY) {
                         self.report(&tenant, job, None).await;
                     }
                 });
@@ -252,12 +255,14 @@ impl Gateway {
             let command = Command::request(field::EVENT, message).text(command::CLASS, COMMITMENT);
             command.text(command::INSTANCE, INSTANCE).number(command::EVENT, event)
         };
+        let connected;
         let (association, context) = match &peer.address {
             Some(address) => {
                 let tls = tls::client(config.dicom.tls.as_ref(), &peer)?;
                 let way = Way { address: address.clone(), called: job.peer.clone(), calling: job.own.clone(), tls };
                 let classes = [(COMMITMENT.to_owned(), vec![EXPLICIT_LITTLE.to_owned(), IMPLICIT_LITTLE.to_owned()])];
-                let association = connect::connect(&way, &classes, true).await?;
+                connected = connect::connect(&way, &classes, true).await?;
+                let association = connected.0.clone();
                 let context = association.asking(COMMITMENT).next().map(|(id, _)| id);
                 (association, context.ok_or("the peer takes no reports of commitment")?)
             }
@@ -271,9 +276,6 @@ impl Gateway {
         let data = report.write(form);
         let data = futures::StreamExt::boxed(futures::stream::iter([Ok(bytes::Bytes::from(data))]));
         let answer = association.request(context, command, Some(data), REPORT_FOR).await;
-        if peer.address.is_some() {
-            association.release().await;
-        }
         match answer.map_err(|error| error.to_string())?.command.status() {
             status::SUCCESS => Ok(()),
             other => Err(format!("the peer answered with status {other:#06x}")),

@@ -32,6 +32,16 @@ pub struct Way {
     pub tls: Option<Arc<ClientConfig>>,
 }
 
+/// An association that we asked for. It is released when this is dropped, at the latest.
+pub struct Connected(pub Arc<Association>);
+
+impl Drop for Connected {
+    fn drop(&mut self) {
+        let association = self.0.clone();
+        tokio::spawn(async move { association.release().await });
+    }
+}
+
 /// Refuses everything: who is called is not to ask.
 struct Nothing;
 
@@ -46,17 +56,13 @@ impl Service for Nothing {
 ///
 /// # Errors
 /// Nobody answers there, or the association is refused; in words for people.
-pub async fn connect(
-    way: &Way,
-    classes: &[(String, Vec<String>)],
-    is_provider: bool,
-) -> Result<Arc<Association>, String> {
+pub async fn connect(way: &Way, classes: &[(String, Vec<String>)], is_provider: bool) -> Result<Connected, String> {
     let connected = timeout(CONNECT_FOR, agree(way, classes, is_provider)).await;
     let place = format!("{} at {}", way.called, way.address);
     match connected {
         Err(_) => Err(format!("{place} does not answer within {} s", CONNECT_FOR.as_secs())),
         Ok(Err(error)) => Err(format!("{place}: {error}")),
-        Ok(Ok(association)) => Ok(association),
+        Ok(Ok(association)) => Ok(Connected(association)),
     }
 }
 

@@ -14,10 +14,13 @@ use std::{
 use bytes::{Bytes, BytesMut};
 use futures::{StreamExt, TryStreamExt, stream, stream::BoxStream};
 use pacsvault_coordinator::GetQuery;
-use pacsvault_dicom::{Patient, correction::correct};
+use pacsvault_dicom::{
+    Patient,
+    correction::{correct, for_image},
+};
 use pacsvault_model::{
     catalog::{SealedInstance, command::Attribute},
-    ids::{Tenant, Uid},
+    ids::Uid,
 };
 use pacsvault_ports::peer::{Class, Fault, FindLevel, Scope};
 use tokio::time::timeout;
@@ -177,7 +180,7 @@ impl Services {
                 Some(series) => Scope::Series(study.clone(), series),
                 None => Scope::Study(study.clone()),
             };
-            let mut images = self.all(tenant, scope).await?;
+            let mut images = self.gateway.client.images(tenant, scope).await?;
             let shows = |attributes: &[Attribute]| {
                 let shown = Patient::of(attributes);
                 patients.is_empty() || shown.is_none_or(|shown| patients.iter().any(|wanted| !wanted.is_not(&shown)))
@@ -193,18 +196,6 @@ impl Services {
             found.extend(images);
         }
         Ok(found)
-    }
-
-    async fn all(&self, tenant: &Tenant, scope: Scope) -> Result<Vec<SealedInstance>, Fault> {
-        let (mut found, mut token) = (Vec::new(), Vec::new());
-        loop {
-            let page = self.gateway.client.list_of(tenant, scope.clone(), token).await?;
-            found.extend(page.instances.into_iter().filter(|sealed| sealed.seal.key.is_instance()));
-            token = page.next_page_token;
-            if token.is_empty() {
-                return Ok(found);
-            }
-        }
     }
 
     /// Reads the request and finds what it names; `None` when it was answered with a failure.
@@ -267,10 +258,11 @@ impl Services {
         while in_vain < CONNECTIONS_MAX && !left.is_empty() && !request.is_cancelled() {
             let before = left.len();
             match connect::connect(&way, &wanted_contexts(&left), false).await {
-                Ok(association) => {
-                    let sending = Sending { association: &association, originator };
+                Ok(connected) => {
+                    let sending = Sending { association: &connected.0, originator };
                     left = self.send_all(&request, &sending, left, &mut counts).await?;
-                    association.release().await;
+                    // Before the last answer, on which some stop to listen.
+                    connected.0.release().await;
                 }
                 Err(error) => why = error,
             }
@@ -278,10 +270,6 @@ impl Services {
         }
         if !left.is_empty() && !request.is_cancelled() {
             tracing::warn!(destination, why, left = left.len(), "images could not be sent");
-            for sealed in left.drain(..) {
-                let instance = sealed.seal.key.instance().map(ToString::to_string).unwrap_or_default();
-                counts.note(&instance, &Err(why.clone()));
-            }
         }
         self.conclude(&request, counts, left).await
     }
@@ -305,7 +293,9 @@ impl Services {
                 let correction = correction.as_ref().map_err(|fault| io::Error::other(fault.clone()))?;
                 let query = GetQuery { version: Some(sealed.version), ..GetQuery::whole(sealed.key()) };
                 let reading = client.get(query).await.map_err(io::Error::other)?;
-                let file = corrected(reading.map_err(io::Error::other).boxed(), correction).await?;
+                let file =
+                    corrected(reading.map_err(io::Error::other).boxed(), &for_image(sealed.attributes(), correction))
+                        .await?;
                 if sealed.seal.size_bytes > READ_WHOLE_MAX {
                     return Ok(file);
                 }
@@ -352,9 +342,13 @@ impl Services {
         stream::iter(studies).map(of).buffer_unordered(LOOKUPS_AT_ONCE).collect().await
     }
 
-    async fn conclude(&self, request: &Request, counts: Counts, left: Vec<SealedInstance>) -> io::Result<()> {
+    async fn conclude(&self, request: &Request, mut counts: Counts, left: Vec<SealedInstance>) -> io::Result<()> {
+        let is_cancelled = request.is_cancelled() && !left.is_empty();
+        for instance in left.iter().filter(|_| !is_cancelled).filter_map(|sealed| sealed.seal.key.instance()) {
+            counts.note(instance.as_str(), &Err("it was not tried".to_owned()));
+        }
         let sent = counts.completed.saturating_add(counts.warned);
-        let status = if request.is_cancelled() && !left.is_empty() {
+        let status = if is_cancelled {
             status::CANCELLED
         } else if counts.failed == 0 && counts.warned == 0 {
             status::SUCCESS
@@ -443,11 +437,10 @@ impl Sending<'_> {
                 return Err(format!("the peer takes {} only, the image is stored in {syntax}", context.syntax));
             }
             head.extend_from_slice(&rest);
-            while let Some(piece) = file.next().await {
-                head.extend_from_slice(&piece.map_err(|error| error.to_string())?);
-                convert::check_size(head.len())?;
-            }
-            let data = convert::rewritten(head.into(), &context.syntax).await?;
+            let pieces = stream::once(async { Ok(head.into()) }).chain(file).boxed();
+            let data =
+                convert::rewritten(convert::File { pieces, size_bytes: sealed.seal.size_bytes }, &context.syntax)
+                    .await?;
             stream::once(async { Ok(data) }).boxed()
         };
         let command = |message| {

@@ -28,7 +28,7 @@ use axum::{
     routing::{get, post},
 };
 use hyper_util::{
-    rt::{TokioExecutor, TokioIo},
+    rt::{TokioExecutor, TokioIo, TokioTimer},
     server::{
         conn::auto::Builder,
         graceful::{GracefulShutdown, Watcher},
@@ -39,16 +39,21 @@ use pacsvault_ports::peer::{Class, Fault};
 use pacsvault_runtime::wall_now;
 use pacsvault_security::gate::{Gate, Refusal};
 use serde_json::json;
-use tokio::{io, net::TcpListener, time::timeout};
+use tokio::{io, net::TcpListener};
 use tokio_rustls::TlsAcceptor;
 use tower::ServiceExt;
 
-use crate::{config::Web, gateway::Gateway, tls};
+use crate::{
+    config::Web,
+    gateway::Gateway,
+    lobby::{Lobby, Pass},
+    tls,
+};
 
-/// How long a TLS handshake may take.
-const HANDSHAKE_FOR: Duration = Duration::from_secs(10);
-/// Pause when the system gives no connection.
-const ACCEPT_AGAIN: Duration = Duration::from_millis(20);
+/// Longest body that is read as a whole, which is the form to sign in. Images are passed on as they come.
+const FORM_BYTES_MAX: usize = 4 << 10;
+/// How long a connection may be without a request, or without an answer to a probe.
+const IDLE_FOR: Duration = Duration::from_secs(120);
 
 /// What handlers share.
 #[derive(Clone)]
@@ -101,6 +106,13 @@ fn base(headers: &HeaderMap) -> String {
     format!("{scheme}://{host}{port}/dicom-web")
 }
 
+/// Tells of something that does not keep the answer from being given (`SPEC: PS3.18 §8.4.2`).
+fn warn(response: &mut Response, text: &str) {
+    if let Ok(warning) = format!("299 pacsvault \"{text}\"").parse() {
+        response.headers_mut().append(header::WARNING, warning);
+    }
+}
+
 fn routes() -> Router<Shared> {
     let study = "/dicom-web/studies/{study}";
     let series = "/dicom-web/studies/{study}/series/{series}";
@@ -151,7 +163,10 @@ async fn admit(State(shared): State<Shared>, request: Request, next: Next) -> Re
         Failure::new(StatusCode::FORBIDDEN, why).into_response()
     } else {
         match shared.gate.admit(from, request.headers(), wall_now()) {
-            Ok(()) => next.run(request).await,
+            Ok(()) => {
+                request.extensions().get().into_iter().for_each(Pass::admit);
+                next.run(request).await
+            }
             Err(_) if path == "/sign-in" || path.starts_with("/assets/") => next.run(request).await,
             Err(Refusal::NoToken) if is_get && path == "/" => pages::sign_in_page().into_response(),
             Err(why) => {
@@ -171,7 +186,8 @@ async fn admit(State(shared): State<Shared>, request: Request, next: Next) -> Re
         headers.insert(header::ACCESS_CONTROL_ALLOW_METHODS, HeaderValue::from_static("GET, POST, OPTIONS"));
         let asked = "accept, authorization, content-type, range, if-none-match";
         headers.insert(header::ACCESS_CONTROL_ALLOW_HEADERS, HeaderValue::from_static(asked));
-        headers.insert(header::ACCESS_CONTROL_EXPOSE_HEADERS, HeaderValue::from_static("content-location, etag"));
+        headers
+            .insert(header::ACCESS_CONTROL_EXPOSE_HEADERS, HeaderValue::from_static("content-location, etag, warning"));
         headers.append(header::VARY, HeaderValue::from_static("origin"));
     }
     response
@@ -188,58 +204,55 @@ pub async fn serve(gateway: Arc<Gateway>, listener: TcpListener, web: Web) -> an
     }
     let shared = Shared { gateway: gateway.clone(), gate, origins: web.origins.clone().into() };
     let admitted = middleware::from_fn_with_state(shared.clone(), admit);
-    // Images have no longest size; what comes is passed on, not kept.
-    let routes = routes().layer(DefaultBodyLimit::disable()).layer(admitted).with_state(shared);
+    let routes = routes().layer(DefaultBodyLimit::max(FORM_BYTES_MAX)).layer(admitted).with_state(shared);
     let mut stopped = std::pin::pin!(gateway.stopped());
     let (ending, port) = (GracefulShutdown::new(), listener.local_addr()?.port());
+    let mut lobby = Lobby::new(listener);
     loop {
-        let (stream, from) = tokio::select! {
-            accepted = listener.accept() => match accepted {
-                Ok(accepted) => accepted,
-                Err(_) => {
-                    tokio::time::sleep(ACCEPT_AGAIN).await;
-                    continue;
-                }
-            },
-            () = &mut stopped => {
-                ending.shutdown().await;
-                return Ok(());
-            }
+        let (stream, stranger) = tokio::select! {
+            accepted = lobby.accept() => accepted,
+            () = &mut stopped => break,
         };
-        let _ = stream.set_nodelay(true);
-        let (routes, tls, watcher) = (routes.clone(), web.tls.clone(), ending.watcher());
+        let (from, tls, watcher) = (stranger.from, web.tls.clone(), ending.watcher());
+        let (routes, caller) = (routes.clone(), (from, stranger.pass.clone()));
+        let served = async move {
+            let Some(settings) = tls else { return connection(stream, routes, caller, ("http", port), watcher).await };
+            let acceptor = TlsAcceptor::from(tls::server(&settings, &[b"h2", b"http/1.1"])?);
+            let stream = acceptor.accept(stream).await.map_err(|error| error.to_string())?;
+            connection(stream, routes, caller, ("https", port), watcher).await
+        };
         tokio::spawn(async move {
-            let served = match tls {
-                None => connection(stream, routes, from, ("http", port), watcher).await,
-                Some(settings) => match tls::server(&settings, &[b"h2", b"http/1.1"]) {
-                    Ok(config) => match timeout(HANDSHAKE_FOR, TlsAcceptor::from(config).accept(stream)).await {
-                        Ok(Ok(stream)) => connection(stream, routes, from, ("https", port), watcher).await,
-                        _ => Err("the TLS handshake failed".into()),
-                    },
-                    Err(why) => Err(why),
-                },
-            };
-            if let Err(error) = served {
+            if let Some(Err(error)) = stranger.during(served).await {
                 tracing::debug!(%from, error, "web connection ended");
             }
         });
     }
+    drop(lobby);
+    ending.shutdown().await;
+    Ok(())
 }
 
 async fn connection<S: io::AsyncRead + io::AsyncWrite + Send + Unpin + 'static>(
     stream: S,
     routes: Router,
-    from: SocketAddr,
+    (from, pass): (SocketAddr, Pass),
     (scheme, port): (&'static str, u16),
     watcher: Watcher,
 ) -> Result<(), String> {
     let service = routes.map_request(move |mut request: axum::http::Request<hyper::body::Incoming>| {
         request.extensions_mut().insert(ConnectInfo(from));
+        request.extensions_mut().insert(pass.clone());
+        // HTTP/2 names the host in the address alone.
+        if let Some(host) = request.uri().authority().and_then(|host| HeaderValue::from_str(host.as_str()).ok()) {
+            request.headers_mut().insert(header::HOST, host);
+        }
         request.headers_mut().insert("x-pacsvault-scheme", HeaderValue::from_static(scheme));
         request.headers_mut().insert("x-pacsvault-port", port.into());
         request.map(axum::body::Body::new)
     });
-    let builder = Builder::new(TokioExecutor::new());
+    let mut builder = Builder::new(TokioExecutor::new());
+    builder.http1().timer(TokioTimer::new()).header_read_timeout(IDLE_FOR);
+    builder.http2().timer(TokioTimer::new()).keep_alive_interval(IDLE_FOR).keep_alive_timeout(IDLE_FOR);
     // When the gateway stops, requests under way are answered, and connections without one end.
     let served =
         watcher.watch(builder.serve_connection(TokioIo::new(stream), TowerToHyperService::new(service)).into_owned());

@@ -3,7 +3,7 @@
 //! **Invariants.** Metadata are read from indexes, frames by ranges: of an image nothing is read that was not asked for, where its places are
 //! known.
 
-use std::{collections::HashMap, io};
+use std::{collections::HashMap, io, sync::Arc};
 
 use axum::{
     body::Body,
@@ -14,6 +14,10 @@ use axum::{
 use bytes::{Bytes, BytesMut};
 use futures::{StreamExt, TryStreamExt, stream};
 use pacsvault_coordinator::GetQuery;
+use pacsvault_dicom::{
+    Patient,
+    correction::{correct, for_image},
+};
 use pacsvault_model::{
     catalog::{SealedInstance, command::Attribute},
     ids::{Leaf, LogIndex, ObjectKey, Uid},
@@ -25,6 +29,7 @@ use super::{
     media::{Media, accepted},
     multipart::{self, Part},
     search::parameters,
+    warn,
 };
 use crate::{
     convert::{self, Look},
@@ -32,13 +37,12 @@ use crate::{
     gateway::{file_meta, value},
     index::{Entry, Frame, attempt_of},
     json::BULK,
-    syntax::{self, syntax},
+    syntax::{self, OCTETS, syntax},
 };
 
 const SYNTAX: u32 = 0x0002_0010;
 const CLASS: u32 = 0x0008_0016;
 const DICOM: &str = "application/dicom";
-const OCTETS: &str = "application/octet-stream";
 /// Images that are read ahead of the one that goes out.
 const AHEAD: usize = 3;
 /// Frames read at once.
@@ -75,19 +79,12 @@ async fn named(shared: &Shared, path: &HashMap<String, String>) -> Result<Vec<Se
         (Some(series), None) => Scope::Series(study, series),
         _ => Scope::Study(study),
     };
-    let (mut found, mut token) = (Vec::new(), Vec::new());
-    loop {
-        let page = client.list_of(&tenant, scope.clone(), token).await?;
-        found.extend(page.instances.into_iter().filter(|sealed| sealed.seal.key.is_instance()));
-        token = page.next_page_token;
-        if token.is_empty() {
-            break;
-        }
-    }
+    let found = client.images(&tenant, scope).await?;
     if found.is_empty() { Err(Failure::new(StatusCode::NOT_FOUND, "no images are stored there")) } else { Ok(found) }
 }
 
-fn location(base: &str, sealed: &SealedInstance) -> String {
+/// Where an image is for clients that know us as `base`.
+pub fn location(base: &str, sealed: &SealedInstance) -> String {
     let key = &sealed.seal.key;
     let part = |uid: Option<&Uid>| uid.map(ToString::to_string).unwrap_or_default();
     format!("{base}/studies/{}/series/{}/instances/{}", part(key.study()), part(key.series()), part(key.instance()))
@@ -116,21 +113,42 @@ async fn correction(shared: &Shared, sealed: &SealedInstance) -> Result<Vec<Attr
     }
 }
 
+/// Says so when the images of an answer show two patients: they share a study's UID, and with it its address.
+fn tell_if_mixed(mut response: Response, is_mixed: bool) -> Response {
+    if is_mixed {
+        warn(&mut response, "these are images of more than one patient");
+    }
+    response
+}
+
+fn is_mixed(instances: &[SealedInstance], correction: &[Attribute]) -> bool {
+    let mut patients = instances.iter().filter_map(|sealed| {
+        let mut attributes = sealed.attributes().to_vec();
+        correct(&mut attributes, correction);
+        Patient::of(&attributes)
+    });
+    patients.next().is_some_and(|first| patients.any(|other| first.is_not(&other)))
+}
+
 /// A file, as it is stored or in the syntax that was asked for.
-async fn file_part(shared: Shared, sealed: SealedInstance, base: String, wanted: Option<String>) -> io::Result<Part> {
+async fn file_part(
+    shared: Shared,
+    sealed: SealedInstance,
+    base: String,
+    wanted: Option<String>,
+    correction: Vec<Attribute>,
+) -> Result<Part, Failure> {
     let stored = value(sealed.attributes(), SYNTAX).to_owned();
     let location = location(&base, &sealed);
-    let correction = correction(&shared, &sealed).await.map_err(io::Error::other)?;
-    let reading = shared.gateway.client.get(part_of(&sealed, None)).await.map_err(io::Error::other)?;
-    let file = corrected(reading.map_err(io::Error::other).boxed(), &correction).await?;
+    let reading = shared.gateway.client.get(part_of(&sealed, None)).await?;
+    let file = corrected(reading.map_err(io::Error::other).boxed(), &correction).await;
+    let file = file.map_err(|error| refused(error.to_string()))?;
     let Some(wanted) = wanted.filter(|wanted| *wanted != stored) else {
         let kind = if stored.is_empty() { DICOM.to_owned() } else { format!("{DICOM}; transfer-syntax={stored}") };
         return Ok(Part { kind, location, content: file });
     };
-    let size = usize::try_from(sealed.seal.size_bytes).unwrap_or(usize::MAX);
-    convert::check_size(size).map_err(io::Error::other)?;
-    let file: BytesMut = file.try_collect().await?;
-    let data = convert::rewritten(file.freeze(), &wanted).await.map_err(io::Error::other)?;
+    let file = convert::File { pieces: file, size_bytes: sealed.seal.size_bytes };
+    let data = convert::rewritten(file, &wanted).await.map_err(undecodable)?;
     let instance = sealed.seal.key.instance().map(ToString::to_string).unwrap_or_default();
     let meta = file_meta(value(sealed.attributes(), CLASS), &instance, &wanted);
     let content = stream::iter([Ok(Bytes::from(meta)), Ok(data)]).boxed();
@@ -200,32 +218,39 @@ pub async fn files(
     }
     let instances = named(&shared, &path).await?;
     let can_be = |syntax: &str| {
-        let is_stored_so = |sealed: &SealedInstance| value(sealed.attributes(), SYNTAX) == syntax;
-        syntax == "*" || syntax::is_plain(syntax) || instances.iter().all(is_stored_so)
+        let is_written = [syntax::EXPLICIT_LITTLE, syntax::IMPLICIT_LITTLE].contains(&syntax);
+        let mut stored = instances.iter().map(|sealed| value(sealed.attributes(), SYNTAX));
+        syntax == "*" || stored.all(|stored| stored == syntax || (is_written && syntax::decodes(stored)))
     };
     let fits = |media: &&Media| media.takes(DICOM) && media.syntax.as_deref().is_none_or(can_be);
     let why = "the images are not written in these transfer syntaxes here; ask for transfer-syntax=*";
     let media = medias.iter().find(fits).ok_or_else(|| refused(why))?;
     let wanted = media.syntax.clone().filter(|syntax| syntax != "*");
-    let [sealed] = instances.as_slice() else {
-        return Ok(several(shared, instances, base(&headers), wanted));
-    };
-    let is_stored_so = wanted.as_ref().is_none_or(|wanted| wanted == value(sealed.attributes(), SYNTAX));
-    if media.kind == DICOM {
-        if is_stored_so && correction(&shared, sealed).await?.is_empty() {
+    let (correction, base) = (correction(&shared, &instances[0]).await?, base(&headers));
+    if let ([sealed], DICOM) = (instances.as_slice(), media.kind.as_str()) {
+        let correction = for_image(sealed.attributes(), &correction);
+        if correction.is_empty() && wanted.as_ref().is_none_or(|wanted| wanted == value(sealed.attributes(), SYNTAX)) {
             return alone(&shared, &headers, sealed, DICOM, (0, sealed.seal.size_bytes)).await;
         }
-        let part = file_part(shared.clone(), sealed.clone(), base(&headers), wanted).await;
-        let part = part.map_err(|error| undecodable(error.to_string()))?;
+        let part = file_part(shared, sealed.clone(), base, wanted, correction).await?;
         return Ok(([(header::CONTENT_TYPE, part.kind)], Body::from_stream(part.content)).into_response());
     }
-    Ok(several(shared, instances, base(&headers), wanted))
+    let is_mixed = is_mixed(&instances, &correction);
+    let parts = stream::iter(instances).map(move |sealed| {
+        let correction = for_image(sealed.attributes(), &correction);
+        file_part(shared.clone(), sealed, base.clone(), wanted.clone(), correction)
+    });
+    Ok(tell_if_mixed(several(DICOM, parts.buffered(AHEAD).boxed()).await?, is_mixed))
 }
 
-fn several(shared: Shared, instances: Vec<SealedInstance>, base: String, wanted: Option<String>) -> Response {
-    let parts =
-        stream::iter(instances).map(move |sealed| file_part(shared.clone(), sealed, base.clone(), wanted.clone()));
-    multipart::response(DICOM, parts.buffered(AHEAD))
+/// An answer of parts that are made as they go out. What keeps the first one from being made is told by a status.
+async fn several(
+    kind: &str,
+    mut parts: stream::BoxStream<'static, Result<Part, Failure>>,
+) -> Result<Response, Failure> {
+    let first = parts.try_next().await?;
+    let parts = stream::iter(first.map(Ok)).chain(parts.map_err(|failure| io::Error::other(failure.message)));
+    Ok(multipart::response(kind, parts))
 }
 
 /// Everything about images but their pixels, as JSON.
@@ -248,6 +273,7 @@ pub async fn metadata(
     if known.is_some_and(|known| known.contains(&tag)) {
         return Ok((StatusCode::NOT_MODIFIED, [(header::ETAG, tag)]).into_response());
     }
+    let is_mixed = is_mixed(&instances, &correction);
     let mut by_series: Vec<Vec<SealedInstance>> = Vec::new();
     for sealed in instances {
         match by_series.last_mut().filter(|last| last[0].seal.key.series() == sealed.seal.key.series()) {
@@ -262,6 +288,7 @@ pub async fn metadata(
                 text.push(',');
             }
             let address = format!("{}/bulkdata", location(&base, &sealed));
+            let correction = for_image(sealed.attributes(), &correction);
             let metadata =
                 if correction.is_empty() { None } else { correct::metadata(entry.metadata.get(), &correction) };
             text += &metadata.as_deref().unwrap_or(entry.metadata.get()).replace(BULK, &address);
@@ -269,7 +296,7 @@ pub async fn metadata(
     }
     text.push(']');
     let headers = [(header::CONTENT_TYPE, "application/dicom+json".to_owned()), (header::ETAG, tag)];
-    Ok((StatusCode::OK, headers, text).into_response())
+    Ok(tell_if_mixed((StatusCode::OK, headers, text).into_response(), is_mixed))
 }
 
 async fn one(shared: &Shared, path: &HashMap<String, String>) -> Result<(SealedInstance, Entry), Failure> {
@@ -299,19 +326,20 @@ async fn frame_of(
     entry: &Entry,
     frames: &[Frame],
     number: usize,
-) -> Result<convert::Frame, Failure> {
+) -> Result<(convert::File, convert::Frame), Failure> {
+    let first = async |size_bytes| {
+        let reading = shared.gateway.client.get(part_of(sealed, Some((0, size_bytes)))).await?;
+        Ok::<_, Fault>(convert::File { pieces: reading.map_err(io::Error::other).boxed(), size_bytes })
+    };
     let Some(frame) = frames.get(number) else {
         if !frames.is_empty() {
             return Err(Failure::new(StatusCode::NOT_FOUND, format!("the image has {} frames", frames.len())));
         }
-        let size = usize::try_from(sealed.seal.size_bytes).unwrap_or(usize::MAX);
-        convert::check_size(size).map_err(undecodable)?;
-        let file = bytes_of(shared, sealed, None).await?;
-        return Ok(convert::Frame::Whole { file, frame: u32::try_from(number).unwrap_or(u32::MAX) });
+        let frame = convert::Frame::Whole { frame: u32::try_from(number).unwrap_or(u32::MAX) };
+        return Ok((first(sealed.seal.size_bytes).await?, frame));
     };
-    let head = bytes_of(shared, sealed, Some((0, entry.pixels_at)));
-    let (head, bytes) = futures::try_join!(head, frame_bytes(shared, sealed, frame))?;
-    Ok(convert::Frame::Apart { head, bytes, is_encapsulated: !syntax::is_plain(&entry.syntax) })
+    let (head, bytes) = futures::try_join!(first(entry.pixels_at), frame_bytes(shared, sealed, frame))?;
+    Ok((head, convert::Frame::Apart { bytes, is_encapsulated: !syntax::is_plain(&entry.syntax) }))
 }
 
 /// How frames are given to who accepts this: as they are stored, under this type; or decoded.
@@ -342,8 +370,19 @@ pub async fn frames(
         return Err(bad("frames are named by numbers from 1 on"));
     }
     let (sealed, entry) = one(&shared, &path).await?;
-    let frames = shared.gateway.index.frames(&sealed, entry.clone()).await?;
     let medias = accepted(&headers, &parameters(query.as_deref()));
+    frames_of(shared, (sealed, entry), numbers, &medias, &base(&headers)).await
+}
+
+/// The frames with these numbers, from 1 on, in the first form of `medias` that they can have.
+async fn frames_of(
+    shared: Shared,
+    (sealed, entry): (SealedInstance, Entry),
+    numbers: Vec<usize>,
+    medias: &[Media],
+    base: &str,
+) -> Result<Response, Failure> {
+    let frames = shared.gateway.index.frames(&sealed, entry.clone()).await?;
     let form = medias.iter().find_map(|media| Some((media, form_of(media, &entry.syntax)?)));
     let (media, form) = form.ok_or_else(|| refused(format!("the frames are stored in {}", entry.syntax)))?;
     if let Some(number) = numbers.iter().find(|number| !frames.is_empty() && **number > frames.len()) {
@@ -355,33 +394,27 @@ pub async fn frames(
     let as_stored = form.is_ok() && !frames.is_empty();
     let written_in = if as_stored { entry.syntax.clone() } else { syntax::EXPLICIT_LITTLE.to_owned() };
     let kind = form.unwrap_or_else(|()| OCTETS.to_owned());
-    let location = location(&base(&headers), &sealed);
-    let frame = async |shared: &Shared, number: usize| -> Result<Bytes, Failure> {
-        if as_stored {
-            return Ok(frame_bytes(shared, &sealed, &frames[number - 1]).await?);
+    let (location, of_part) = (location(base, &sealed), format!("{kind}; transfer-syntax={written_in}"));
+    let image = Arc::new((shared, sealed, entry, frames));
+    let frame = move |number: usize| {
+        let image = image.clone();
+        async move {
+            let (shared, sealed, entry, frames) = &*image;
+            if as_stored {
+                return Ok((number, frame_bytes(shared, sealed, &frames[number - 1]).await?));
+            }
+            let (file, frame) = frame_of(shared, sealed, entry, frames, number - 1).await?;
+            Ok::<_, Failure>((number, convert::plain_frame(file, frame).await.map_err(undecodable)?))
         }
-        let frame = frame_of(shared, &sealed, &entry, &frames, number - 1).await?;
-        convert::plain_frame(frame).await.map_err(undecodable)
     };
-    let of_part = format!("{kind}; transfer-syntax={written_in}");
     if let ([number], false) = (numbers.as_slice(), media.is_multipart()) {
-        let bytes = frame(&shared, *number).await?;
-        return Ok((StatusCode::OK, [(header::CONTENT_TYPE, of_part)], bytes).into_response());
+        return Ok(([(header::CONTENT_TYPE, of_part)], frame(*number).await?.1).into_response());
     }
-    // Few are asked for at once; what cannot be read is told before anything is sent.
-    let mut all = Vec::with_capacity(numbers.len());
-    for some in numbers.chunks(FRAMES_AT_ONCE) {
-        all.extend(futures::future::try_join_all(some.iter().map(|number| frame(&shared, *number))).await?);
-    }
-    let parts: Vec<io::Result<Part>> = all
-        .into_iter()
-        .zip(&numbers)
-        .map(|(bytes, number)| {
-            let (kind, location) = (of_part.clone(), format!("{location}/frames/{number}"));
-            Ok(Part { kind, location, content: stream::iter([Ok(bytes)]).boxed() })
-        })
-        .collect();
-    Ok(multipart::response(&kind, stream::iter(parts)))
+    let parts = stream::iter(numbers).map(frame).buffered(FRAMES_AT_ONCE).map_ok(move |(number, bytes)| {
+        let (kind, location) = (of_part.clone(), format!("{location}/frames/{number}"));
+        Part { kind, location, content: stream::iter([Ok(bytes)]).boxed() }
+    });
+    several(&kind, parts.boxed()).await
 }
 
 /// A long value of an image: all pixel data, or one that its metadata name.
@@ -398,6 +431,11 @@ pub async fn bulk_data(
             let frames = shared.gateway.index.frames(&sealed, entry.clone()).await?;
             if frames.is_empty() {
                 return Err(refused("values of this image cannot be had apart: ask for the whole"));
+            }
+            // Compressed pixel data have a part for each frame (`SPEC: PS3.18 §8.7.3.3.2`).
+            if !syntax::is_plain(&entry.syntax) {
+                let (all, medias) = ((1..=frames.len()).collect(), accepted(&headers, &[]));
+                return frames_of(shared, (sealed, entry), all, &medias, &base(&headers)).await;
             }
             let pieces = || frames.iter().flatten();
             let begin = pieces().map(|(at, _)| *at).min().unwrap_or(entry.pixels_at);
@@ -451,8 +489,8 @@ async fn picture(
     let kind = kind.ok_or_else(|| refused("pictures come as image/jpeg or image/png"))?;
     let frames = shared.gateway.index.frames(&sealed, entry.clone()).await?;
     let number = path.get("frames").and_then(|list| list.split(',').next()?.trim().parse::<usize>().ok()).unwrap_or(1);
-    let frame = frame_of(&shared, &sealed, &entry, &frames, number.saturating_sub(1)).await?;
-    let bytes = convert::picture(frame, look(&query, size, kind == "image/png")).await.map_err(undecodable)?;
+    let (file, frame) = frame_of(&shared, &sealed, &entry, &frames, number.saturating_sub(1)).await?;
+    let bytes = convert::picture(file, frame, look(&query, size, kind == "image/png")).await.map_err(undecodable)?;
     // The same address shows the same until the image is replaced, which its viewers notice by its UID.
     let headers = [(header::CONTENT_TYPE, kind), (header::CACHE_CONTROL, "private, max-age=600")];
     Ok((StatusCode::OK, headers, bytes).into_response())

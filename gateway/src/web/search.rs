@@ -7,12 +7,15 @@ use axum::{
     http::{HeaderMap, StatusCode, header},
     response::{IntoResponse, Response},
 };
-use pacsvault_dicom::{Level, Vr, searched_by_name};
+use dicom_core::DataDictionary;
+use dicom_dictionary_std::StandardDataDictionary;
+use futures::future::try_join_all;
+use pacsvault_dicom::{Level, Vr, searched, searched_by_name};
 use pacsvault_model::catalog::command::Attribute;
-use pacsvault_ports::peer::FindLevel;
+use pacsvault_ports::peer::{Class, Fault, FindLevel};
 use serde_json::{Map, Value, json};
 
-use super::{Failure, Shared, base, media::accepted};
+use super::{Failure, Shared, base, media::accepted, retrieve::location, warn};
 use crate::{
     gateway::{question, value},
     json as dicom_json,
@@ -21,11 +24,15 @@ use crate::{
 const STUDY: u32 = 0x0020_000d;
 const SERIES: u32 = 0x0020_000e;
 const INSTANCE: u32 = 0x0008_0018;
+const PATIENT_ID: u32 = 0x0010_0020;
+const MODALITY: u32 = 0x0008_0060;
 const ADDRESS: u32 = 0x0008_1190;
 /// Rows of an answer, if nothing else is asked for.
 const ROWS: usize = 1_000;
 /// Most rows of one answer.
 const ROWS_MAX: usize = 10_000;
+/// Rows at once for which attributes are read that searches do not keep.
+const ROWS_AT_ONCE: usize = 4;
 
 /// Parameters of an address, in order.
 pub fn parameters(query: Option<&str>) -> Vec<(String, String)> {
@@ -69,6 +76,8 @@ struct Asked {
     fuzzy: bool,
     limit: Option<usize>,
     offset: u64,
+    /// To be told, too, though searches do not keep them.
+    included: Vec<u32>,
     passed_over: Vec<String>,
 }
 
@@ -82,8 +91,17 @@ fn asked(path: &HashMap<String, String>, query: &[(String, String)], level: Find
             "limit" => asked.limit = text.parse().ok(),
             "offset" => asked.offset = text.parse().unwrap_or_default(),
             "fuzzymatching" => asked.fuzzy = text == "true",
-            // All that is known is told in any case.
-            "includefield" | "accept" => {}
+            "accept" => {}
+            // All that searches keep is told in any case.
+            "includefield" => {
+                for name in text.split(',').filter(|name| *name != "all") {
+                    match tag_of(name) {
+                        Some(tag) if is_in_rows(tag, level) => {}
+                        Some(tag) => asked.included.push(tag),
+                        None => asked.passed_over.push(name.chars().filter(char::is_ascii_graphic).collect()),
+                    }
+                }
+            }
             _ => {
                 let known = searched_by_name(name).filter(|known| {
                     known.level != Level::Instance || level == FindLevel::Instance || known.tag == INSTANCE
@@ -103,6 +121,55 @@ fn asked(path: &HashMap<String, String>, query: &[(String, String)], level: Find
     asked
 }
 
+/// Whether rows of this level tell an attribute by themselves. The modalities of a study stand for that of its series.
+fn is_in_rows(tag: u32, level: FindLevel) -> bool {
+    let lowest = match level {
+        FindLevel::Patient | FindLevel::Study => Level::Study,
+        FindLevel::Series => Level::Series,
+        FindLevel::Instance => Level::Instance,
+    };
+    tag == MODALITY || searched(tag).is_some_and(|attribute| attribute.level <= lowest)
+}
+
+/// The attribute with this keyword or tag; of a path into a sequence, the sequence.
+fn tag_of(name: &str) -> Option<u32> {
+    let name = name.split('.').next()?.trim();
+    let tag = StandardDataDictionary.parse_tag(name.is_ascii().then_some(name)?)?;
+    Some(u32::from(tag.group()) << 16 | u32::from(tag.element()))
+}
+
+/// Attributes that searches do not keep, from the index of a series. For a study or a series its first image speaks.
+async fn included(shared: &Shared, row: &[Attribute], tags: &[u32], base: &str) -> Result<Map<String, Value>, Fault> {
+    let mut told: Map<String, Value> = tags.iter().map(|tag| dicom_json::empty(*tag)).collect();
+    if tags.is_empty() {
+        return Ok(told);
+    }
+    let (gateway, tenant) = (&shared.gateway, shared.gateway.config().others.tenant.clone());
+    let image = match value(row, INSTANCE) {
+        "" => {
+            let names = row.iter().filter(|it| [PATIENT_ID, STUDY, SERIES].contains(&it.tag)).cloned().collect();
+            gateway.find(&tenant, FindLevel::Instance, names, 1).await?.rows.pop().unwrap_or_default()
+        }
+        _ => row.to_vec(),
+    };
+    let [study, series, instance] = [STUDY, SERIES, INSTANCE].map(|tag| value(&image, tag));
+    let Ok(key) = format!("{tenant}/{study}/{series}/{instance}").parse() else { return Ok(told) };
+    let metadata = async {
+        let sealed = gateway.client.lookup(&key, None).await?;
+        let address = format!("{}/bulkdata", location(base, &sealed));
+        Ok::<String, Fault>(gateway.index.entry(&sealed).await?.metadata.get().replace(dicom_json::BULK, &address))
+    };
+    let mut all: Map<String, Value> = match metadata.await {
+        Ok(text) => serde_json::from_str(&text).unwrap_or_default(),
+        // It was deleted meanwhile, or tells nothing to anybody.
+        Err(fault) if matches!(fault.class, Class::NotFound | Class::Reject) => Map::new(),
+        Err(fault) => return Err(fault),
+    };
+    all.retain(|name, _| told.contains_key(name));
+    told.extend(all);
+    Ok(told)
+}
+
 async fn find(
     shared: &Shared,
     path: &HashMap<String, String>,
@@ -119,7 +186,13 @@ async fn find(
     let (mut rows, base) = (Vec::new(), base(headers));
     while rows.len() < limit {
         let page = shared.gateway.client.search(find.clone()).await?;
-        rows.extend(page.rows.iter().map(|row| Value::Object(described(row, level, &base))));
+        for some in page.rows.chunks(ROWS_AT_ONCE) {
+            let more = try_join_all(some.iter().map(|row| included(shared, row, &asked.included, &base))).await?;
+            for (row, mut all) in some.iter().zip(more) {
+                all.extend(described(row, level, &base));
+                rows.push(Value::Object(all));
+            }
+        }
         find.page_token = page.next_page_token;
         // From here on the token says what is still to be skipped.
         find.skip_rows = 0;
@@ -143,17 +216,11 @@ async fn find(
         let kind = [(header::CONTENT_TYPE, "application/dicom+json")];
         (StatusCode::OK, kind, Value::Array(rows).to_string()).into_response()
     };
-    let mut warnings = Vec::new();
     if !asked.passed_over.is_empty() {
-        warnings.push(format!("not looked at: {}", asked.passed_over.join(" ")));
+        warn(&mut response, &format!("not looked at: {}", asked.passed_over.join(" ")));
     }
     if is_cut {
-        warnings.push("there are additional results that can be requested".to_owned());
-    }
-    for warning in warnings {
-        if let Ok(warning) = format!("299 pacsvault \"{warning}\"").parse() {
-            response.headers_mut().append(header::WARNING, warning);
-        }
+        warn(&mut response, "there are additional results that can be requested");
     }
     Ok(response)
 }

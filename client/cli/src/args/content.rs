@@ -84,6 +84,9 @@ pub struct Correct {
     /// Why; kept with the correction
     #[arg(long, value_name = "TEXT")]
     pub why: Option<String>,
+    /// Only for images that came with this patient ID, where the study has those of several
+    #[arg(long, value_name = "ID", requires = "terms")]
+    pub of: Vec<String>,
     /// What counted after this correction counts again; 0: what the images say
     #[arg(long, value_name = "N", conflicts_with = "terms")]
     pub back_to: Option<u32>,

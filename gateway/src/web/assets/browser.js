@@ -115,7 +115,7 @@ async function open(study) {
       element('span', `${text(series, '00201209')} images`));
     button.addEventListener('click', () => {
       document.querySelectorAll('#series button').forEach(other => other.setAttribute('aria-pressed', other === button));
-      view(path);
+      view(path, study);
     });
     $('series').append(button);
     if (at === 0) button.click();
@@ -142,11 +142,17 @@ function clear() {
   $('place').textContent = $('window').textContent = '';
 }
 
-async function view(path) {
+async function view(path, study) {
   clear();
   const { token } = viewer;
-  const all = await (await ask(`${path}/metadata`)).json();
+  const response = await ask(`${path}/metadata`);
+  let all = await response.json();
   if (token !== viewer.token) return;
+  if (response.headers.has('Warning')) {
+    const tags = first(study, '00100020') ? ['00100020', '00100021'] : ['00100010'];
+    all = all.filter(image => tags.every(tag => !first(image, tag) || JSON.stringify(first(image, tag)) === JSON.stringify(first(study, tag))));
+    $('note').textContent = 'This series has images of another patient, too. They are not shown.';
+  }
   all.sort((a, b) => (first(a, '00200013') ?? 0) - (first(b, '00200013') ?? 0));
   viewer.pages = all.filter(image => first(image, '00280010')).flatMap(image => {
     const address = `${path}/instances/${text(image, '00080018')}/frames`;
