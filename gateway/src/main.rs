@@ -13,6 +13,9 @@ use tokio::{
     signal::unix::{SignalKind, signal},
 };
 
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 /// How long associations have to end by themselves when the gateway is told to stop.
 const DRAIN_FOR: Duration = Duration::from_secs(30);
 

@@ -24,6 +24,9 @@ use pacsvault_runtime::{
 };
 use pacsvault_security::{expiry, gate::Gate};
 
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 /// How long what is left of a node may take when it was told to stop.
 const STOPPING_WITHIN: Duration = Duration::from_secs(5);
 

@@ -51,6 +51,9 @@ use pacsvault_runtime::{outlive_file_limits, wall_now};
 use pacsvault_security::expiry;
 use serde_json::json;
 
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 /// What commands work with.
 pub struct Context {
     global: Global,
