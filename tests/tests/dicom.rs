@@ -1,51 +1,88 @@
-//! The gateway before programs that speak DICOM and know nothing of us: pynetdicom, dicomweb-client and DCMTK. And what its senders may rely
+//! The gateway before programs that speak DICOM and know nothing of us: pynetdicom, dicomweb-client, DCMTK and Orthanc. And what its senders may rely
 //! on when a gateway or a site dies while an image comes in.
 
 use std::{
     fs,
     path::{Path, PathBuf},
     process::{Command, Stdio},
+    sync::OnceLock,
     thread,
     time::{Duration, Instant},
 };
 
 use anyhow::{Context, ensure};
-use pacsvault_harness::{Cluster, Gateway, output};
+use pacsvault_harness::{Cluster, Gateway, free_ports, output};
 use pacsvault_testkit::{Bed, PATIENCE, python, refusal::says, skip};
 
 const TMP: &str = env!("CARGO_TARGET_TMPDIR");
-const PACKAGES: [&str; 4] = ["pynetdicom==3.*", "pydicom==3.*", "dicomweb-client==0.*", "numpy"];
+const PACKAGES: [&str; 5] = ["httpx[http2]==0.*", "pynetdicom==3.*", "pydicom==3.*", "dicomweb-client==0.*", "numpy"];
 const RIGHTS: &str = "others = [\"store\", \"query\", \"retrieve\"]";
 
 /// A port for the program that the gateway calls back.
 fn own_port() -> anyhow::Result<u16> {
-    Ok(std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?.port())
+    Ok(free_ports(1)?[0])
 }
 
 fn peer(title: &str, port: u16) -> String {
     format!("[[peers]]\ntitle = \"{title}\"\naddress = \"127.0.0.1:{port}\"\n")
 }
 
+/// A Python with the judges' packages.
+fn judges() -> Option<&'static PathBuf> {
+    static PYTHON: OnceLock<Option<PathBuf>> = OnceLock::new();
+    let told = |error: &anyhow::Error| skip("pynetdicom and dicomweb-client", &format!("{error:#}"));
+    PYTHON.get_or_init(|| python(TMP, "dicom", &PACKAGES).inspect_err(told).ok()).as_ref()
+}
+
+#[test]
+fn all_services_hold_and_commitment_is_honest_without_a_site_and_after_a_kill() -> anyhow::Result<()> {
+    let Some(python) = judges() else { return Ok(()) };
+    Bed::running(TMP, 3, 2)?.run(|bed| {
+        let (own, secure) = (own_port()?, own_port()?);
+        let certificate = "cert = \"../pki/node-a1.pem\"\nkey = \"../pki/node-a1.key\"";
+        let more = format!(
+            "[web.tls]\n{certificate}\n[dicom.tls]\n{certificate}\nclient_ca = \"../pki/ca.pem\"\n{}\
+             [[peers]]\ntitle = \"SECURE\"\nneeds_tls = true\n",
+            peer("PEER", own)
+        );
+        let mut gateway =
+            Gateway::start(&bed.cluster, "gateway", &format!("{RIGHTS}\nlisten_tls = \"127.0.0.1:{secure}\""), &more)?;
+        let places =
+            [gateway.dicom.to_string(), secure.to_string(), gateway.web.replace("http", "https"), own.to_string()];
+        let (script, pki) = (Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/tools/services.py"), bed.cluster.pki());
+        let judge = |part: &str| output(Command::new(python).arg(&script).arg(part).args(&places).arg(&pki));
+        // One peer is added while it runs.
+        let lenient = "[[peers]]\ntitle = \"LENIENT\"\ncommitment = \"accepted-degraded\"\n";
+        fs::write(&gateway.config, fs::read_to_string(&gateway.config)? + lenient)?;
+        gateway.signal("HUP")?;
+        judge("all_is_well")?;
+        bed.cluster.kill(|node| node.site == "c")?;
+        judge("a_site_is_away")?;
+        gateway.kill()?;
+        gateway.run()?;
+        judge("the_gateway_was_killed")?;
+        gateway.signal("TERM")?;
+        ensure!(gateway.ended(PATIENCE)?.success(), "it did not end in order");
+        Ok(())
+    })
+}
+
 #[test]
 fn every_sample_comes_back_identical_by_every_way() -> anyhow::Result<()> {
-    let python = match python(TMP, "dicom", &PACKAGES) {
-        Ok(python) => python,
-        Err(error) => {
-            skip("pynetdicom and dicomweb-client", &format!("{error:#}"));
-            return Ok(());
-        }
-    };
+    let Some(python) = judges() else { return Ok(()) };
     Bed::running(TMP, 3, 2)?.run(|bed| {
         let port = own_port()?;
         let gateway = Gateway::start(&bed.cluster, "gateway", RIGHTS, &peer("PEER", port))?;
         let tools = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/tools");
-        let mut judge = Command::new(&python);
+        let mut judge = Command::new(python);
         judge.arg(tools.join("dicom.py")).args([&gateway.dicom.to_string(), &gateway.web, &port.to_string()]);
         eprint!("{}", output(&mut judge)?);
         // A stranger's nonsense costs nobody else anything.
-        let mut hostile = Command::new(&python);
+        let mut hostile = Command::new(python);
         hostile.arg(tools.join("hostile.py")).arg(gateway.dicom.to_string());
         eprint!("{}", output(&mut hostile)?);
+        // Among the samples is one that is cut off.
+        says(&gateway.asked("/metrics")?, &["pacsvault_gateway_flawed_images_total{"])?;
         let megabytes = gateway.resident_bytes() >> 20;
         ensure!(megabytes < 512, "the gateway has taken {megabytes} MiB");
         Ok(())
@@ -181,4 +218,54 @@ fn by_others(gateway: &Gateway, dir: &Path, uid: &str, port: u16) -> anyhow::Res
         ensure!(count == 61, "{count} images came to {}", place.display());
     }
     Ok(())
+}
+
+#[test]
+fn a_corrected_patient_counts_at_once_and_can_be_taken_back() -> anyhow::Result<()> {
+    if !has_dcmtk() {
+        return Ok(());
+    }
+    Bed::running(TMP, 3, 2)?.run(|bed| {
+        let gateway = Gateway::start(&bed.cluster, "gateway", RIGHTS, "")?;
+        let run = |arguments: &[&str]| output(bed.cluster.client().args(arguments));
+        let ((first_dir, first), (second_dir, second)) = (study(&bed.cluster, 1)?, study(&bed.cluster, 2)?);
+        sent(&gateway, &first_dir)?;
+        sent(&gateway, &second_dir)?;
+        // Of the first study, as a search tells it and as an image goes out.
+        let is_of = |name: &str| {
+            let (key, out) = (format!("StudyInstanceUID={first}"), tempfile::tempdir_in(&bed.cluster.dir)?);
+            let wanted = ["-S", "-k", "QueryRetrieveLevel=STUDY", "-k", &key];
+            output(dcmtk("getscu", &gateway, &wanted).arg("-od").arg(out.path()))?;
+            let image = fs::read_dir(out.path())?.next().context("an image")??.path();
+            says(&output(Command::new("dcmdump").args(["+P", "PatientName"]).arg(image))?, &[name])?;
+            says(&run(&["find", &key, "--json"])?, &[name])
+        };
+        run(&["correct", &first, "PatientID=TEMP", "PatientName=Unknown^Man", "--why", "emergency"])?;
+        run(&["correct", &second, "PatientID=4711", "PatientName=Doe^John", "--why", "typing error"])?;
+        is_of("Unknown^Man")?;
+        run(&["merge", "TEMP", "4711"])?;
+        is_of("Doe^John")?;
+        run(&["merge", "TEMP", "4711", "--undo"])?;
+        is_of("Unknown^Man")?;
+        let history = run(&["correct", &first, "--back-to", "0", "--why", "it was right"])?;
+        says(&history, &["emergency", "patient TEMP merged into 4711", "taken back", "it was right"])?;
+        is_of("Phantom^Demo")
+    })
+}
+
+#[test]
+fn orthanc_forwards_a_study_has_it_committed_and_reads_it_back() -> anyhow::Result<()> {
+    if Command::new("Orthanc").arg("--version").output().is_err() {
+        skip("Orthanc", "install orthanc");
+        return Ok(());
+    }
+    Bed::running(TMP, 3, 2)?.run(|bed| {
+        let (dicom, http) = (own_port()?, own_port()?);
+        let gateway = Gateway::start(&bed.cluster, "gateway", "", &peer("ORTHANC", dicom))?;
+        let (dir, uid) = study(&bed.cluster, 1)?;
+        let mut judge = Command::new("python3");
+        judge.arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/tools/orthanc.py")).arg(dir).arg(uid);
+        eprint!("{}", output(judge.args([gateway.dicom, dicom, http].map(|port| port.to_string())))?);
+        Ok(())
+    })
 }

@@ -19,7 +19,7 @@ use clap::Args;
 use pacsvault_harness::{Cluster, Gateway};
 use serde_json::{Value, json};
 
-use crate::{tools, watch};
+use crate::{setup, tools, watch};
 
 /// How long a page may take to show something: a site must fall silent and be told to be down.
 const SHOWN_WITHIN: Duration = Duration::from_secs(60);
@@ -44,6 +44,9 @@ pub fn browser() -> Option<&'static str> {
 
 /// Runs it, or says why not.
 pub fn run(options: &Options) -> anyhow::Result<()> {
+    if browser().is_none() {
+        setup::CHROMIUM.provide();
+    }
     let Some(program) = browser() else {
         println!(
             "SKIPPED: no Chromium on this machine: apt-get install --no-install-recommends chromium fonts-dejavu-core"

@@ -55,7 +55,7 @@ impl Report {
 /// Runs the demo.
 pub fn run(options: &Options) -> anyhow::Result<()> {
     setup::run()?;
-    setup::tools_of_tests();
+    setup::DCMTK.provide();
     tools::build()?;
     let dir = tools::target().join("demo");
     let mut report = Report { began: Instant::now(), rows: Vec::new() };

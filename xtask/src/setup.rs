@@ -48,19 +48,41 @@ fn has_libclang() -> bool {
     dirs.iter().any(|dir| holds(dir))
 }
 
-/// Installs the programs of others that tests want to try ours with. Where that cannot be, those tests say what they left out.
-pub fn tools_of_tests() {
-    let root = tools::output(Command::new("id").arg("-u")).is_ok_and(|id| id.trim() == "0");
-    if root && tools::on_path("apt-get") && !tools::on_path("storescu") {
-        let mut install = Command::new("apt-get");
-        install
-            .args(["install", "-y", "-q", "--no-install-recommends", "dcmtk"])
-            .env("DEBIAN_FRONTEND", "noninteractive");
-        let lists = tools::run(Command::new("apt-get").args(["update", "-q"]));
-        if let Err(error) = lists.and_then(|()| tools::run(&mut install)) {
-            eprintln!("note: DCMTK cannot be installed: {error:#}");
+/// A program of others that ours is tried with, and its Debian packages.
+pub struct Tool(&'static str, &'static [&'static str]);
+
+/// Sends, finds and fetches as scanners and workstations do.
+pub const DCMTK: Tool = Tool("storescu", &["dcmtk"]);
+/// A PACS.
+pub const ORTHANC: Tool = Tool("Orthanc", &["orthanc"]);
+/// A browser.
+pub const CHROMIUM: Tool = Tool("chromium", &["chromium", "fonts-dejavu-core"]);
+
+impl Tool {
+    /// Installs it if it is missing. Where that cannot be, whoever needs it says what was left out.
+    pub fn provide(&self) {
+        let Self(program, packages) = *self;
+        if tools::on_path(program) || !tools::on_path("apt-get") || !is_root() {
+            return;
         }
+        if let Err(error) = install(packages) {
+            eprintln!("note: {program} cannot be installed: {error:#}");
+        }
+        // Debian starts the servers that it installs. Most packages have none, and containers have no systemd.
+        let _ = Command::new("systemctl").args(["disable", "--now", packages[0]]).output();
     }
+}
+
+fn is_root() -> bool {
+    tools::output(Command::new("id").arg("-u")).is_ok_and(|id| id.trim() == "0")
+}
+
+fn install(packages: &[&str]) -> anyhow::Result<()> {
+    eprintln!("installing {}", packages.join(", "));
+    tools::run(Command::new("apt-get").args(["update", "-q"]))?;
+    let mut command = Command::new("apt-get");
+    command.args(["install", "-y", "-q", "--no-install-recommends"]).args(packages);
+    tools::run(command.env("DEBIAN_FRONTEND", "noninteractive"))
 }
 
 /// Installs what is missing as root; otherwise says what to run.
@@ -69,25 +91,17 @@ pub fn run() -> anyhow::Result<()> {
     if packages.is_empty() {
         return Ok(());
     }
-    let install = format!("apt-get update && apt-get install -y --no-install-recommends {}", packages.join(" "));
+    let line = format!("apt-get update && apt-get install -y --no-install-recommends {}", packages.join(" "));
     if !tools::on_path("apt-get") {
         bail!(
             "this machine lacks what the Debian packages {} hold: install the like, then try again",
             packages.join(" and ")
         );
     }
-    let root = tools::output(Command::new("id").arg("-u"))?.trim() == "0";
-    if !root {
-        bail!("building needs {}; run\n\n    sudo sh -c '{install}'\n\nand try again", packages.join(" and "));
+    if !is_root() {
+        bail!("building needs {}; run\n\n    sudo sh -c '{line}'\n\nand try again", packages.join(" and "));
     }
-    eprintln!("installing {}", packages.join(", "));
-    tools::run(Command::new("apt-get").arg("update").arg("-q"))?;
-    let mut command = Command::new("apt-get");
-    command
-        .args(["install", "-y", "-q", "--no-install-recommends"])
-        .args(&packages)
-        .env("DEBIAN_FRONTEND", "noninteractive");
-    tools::run(&mut command)?;
+    install(&packages)?;
     if missing().is_empty() { Ok(()) } else { bail!("still missing after the installation: {}", missing().join(", ")) }
 }
 

@@ -118,7 +118,7 @@ fn ephemeral_ports() -> RangeInclusive<u16> {
 }
 
 /// Ports that nobody listens on now, and that no outgoing connection is given where the system leaves any over.
-fn free_ports(count: usize) -> anyhow::Result<Vec<u16>> {
+pub fn free_ports(count: usize) -> anyhow::Result<Vec<u16>> {
     let ephemeral = ephemeral_ports();
     let mut candidates: Vec<u16> = PORTS.filter(|port| !ephemeral.contains(port)).collect();
     if candidates.len() < count {
