@@ -44,6 +44,16 @@ enum Part {
     Heal(heal::Options),
     /// Planning with ten million stripes, and opening, verifying and compacting a volume of many small shards.
     Plan,
+    /// What one operation costs: processor time of small writes, the wait of a single client, and a node that idles.
+    Cost,
+    /// Searches among a million studies, and making their database anew.
+    Search,
+    /// A catalog of a million instances, and of ten times as many, again and again.
+    Growth {
+        /// Where it ends. Ten million take some minutes, and 6 GB of disk.
+        #[arg(long, default_value_t = 10_000_000)]
+        instances: u64,
+    },
 }
 
 /// Runs all benchmarks, or the one named.
@@ -52,15 +62,17 @@ pub fn run(options: &Options) -> anyhow::Result<()> {
     match &options.part {
         Some(Part::Heal(options)) => return heal::run(options),
         Some(Part::Plan) => return plan(),
+        Some(Part::Search) => return in_target("search_bench", &[]),
+        Some(Part::Growth { instances }) => return in_target("growth_bench", &[&instances.to_string()]),
+        Some(Part::Cost) => return cost(),
         None => {}
     }
     tools::build()?;
-    if !options.transfer_only {
+    if !options.transfer_only && options.beside.is_none() {
         // The whole workspace, for the same reason as in `tools::build`.
         tools::cargo(&["build", "--release", "--workspace", "--examples"])?;
     }
-    println!("machine: {}", tools::machine());
-    println!("commit:  {}", tools::commit()?);
+    heading()?;
     match options.beside {
         Some(Peer::Ceph) => return beside::ceph(options),
         Some(Peer::Etcd) => return etcd(options),
@@ -88,6 +100,45 @@ pub fn run(options: &Options) -> anyhow::Result<()> {
     Ok(())
 }
 
+fn heading() -> anyhow::Result<()> {
+    println!("machine: {}\ncommit:  {}", tools::machine(), tools::commit()?);
+    Ok(())
+}
+
+/// A new cluster of three sites with so many nodes each.
+pub fn cluster(nodes: usize) -> anyhow::Result<Cluster> {
+    let mut cluster = Cluster::prepare(&tools::bin_dir(), &tools::target().join("bench"), 3, nodes)?;
+    cluster.start(|_| true)?;
+    watch::form(&cluster)?;
+    Ok(cluster)
+}
+
+/// Builds an example, and lets it work in the target directory.
+fn in_target(name: &str, arguments: &[&str]) -> anyhow::Result<()> {
+    tools::cargo(&["build", "--release", "--workspace", "--example", name])?;
+    heading()?;
+    example(name, &[&[tools::target().display().to_string().as_str()], arguments].concat())
+}
+
+fn cost() -> anyhow::Result<()> {
+    const IDLE_FOR: Duration = Duration::from_secs(20);
+    tools::build()?;
+    heading()?;
+    let cluster = cluster(2)?;
+    let before = cluster.usage().0;
+    std::thread::sleep(IDLE_FOR);
+    let share = (cluster.usage().0 - before) / IDLE_FOR.as_secs_f64() / float(cluster.nodes.len() as u64);
+    println!("an idle node: {:.2} % of a core", share * 100.0);
+    let cases = [("put 4 KiB x 1", 4 << 10, "1"), ("put 4 KiB x 16", 4 << 10, "16"), ("put 512 KiB x 1", SMALL, "1")];
+    for (name, bytes, clients) in cases {
+        let case = Case { name, operation: "put", bytes, clients, via_node: false };
+        let rounds = (0..3).map(|_| transfer(&cluster, &case, 3)).collect::<anyhow::Result<Vec<_>>>()?;
+        let [p50, cpu_s_per_gb] = [1, 3].map(|at| median(rounds.iter().map(|row| row[at]).collect()));
+        println!("{name}: p50 {p50:.2} ms, {:.2} ms of CPU in all processes", cpu_s_per_gb * float(bytes) / 1e6);
+    }
+    Ok(())
+}
+
 /// Runs a built example.
 fn example(name: &str, arguments: &[&str]) -> anyhow::Result<()> {
     tools::run(Command::new(tools::target().join("release/examples").join(name)).args(arguments))
@@ -96,8 +147,7 @@ fn example(name: &str, arguments: &[&str]) -> anyhow::Result<()> {
 /// What the leader computes, and what many small shards cost a volume.
 fn plan() -> anyhow::Result<()> {
     tools::cargo(&["build", "--release", "--workspace", "--examples"])?;
-    println!("machine: {}", tools::machine());
-    println!("commit:  {}", tools::commit()?);
+    heading()?;
     println!("\n## planning, 10 million stripes");
     example("plan_bench", &[])?;
     println!("\n## a volume of 100,000 small shards");
@@ -152,10 +202,8 @@ fn transfers(options: &Options) -> anyhow::Result<()> {
     println!("{:28} {:>8} {:>9} {:>9} {:>12} {:>14}", "case", "MB/s", "p50 ms", "p99 ms", "CPU s/GB", "written/stored");
     let mut resident = 0;
     for case in &CASES {
-        // A fresh cluster each: what was deleted is not compacted away, and six volumes share this disk.
-        let mut cluster = Cluster::prepare(&tools::bin_dir(), &tools::target().join("bench"), 3, 2)?;
-        cluster.start(|_| true)?;
-        watch::form(&cluster)?;
+        // A fresh cluster each: six volumes share this disk.
+        let cluster = cluster(2)?;
         let mut rounds = Vec::new();
         for _ in 0..options.rounds {
             rounds.push(transfer(&cluster, case, options.seconds)?);
@@ -181,7 +229,8 @@ pub fn transfer(cluster: &Cluster, case: &Case, seconds: u32) -> anyhow::Result<
     let (cpu_before, written_before) = cluster.usage();
     let mut command = cluster.client();
     command.args(["bench", case.operation, "--size", &case.bytes.to_string(), "--clients", case.clients, "--json"]);
-    command.args(["--seconds", &seconds.to_string()]);
+    // Deleting is no part of what is measured.
+    command.args(["--seconds", &seconds.to_string(), "--keep"]);
     if case.via_node {
         command.arg("--via-node");
     }
@@ -198,9 +247,7 @@ pub fn transfer(cluster: &Cluster, case: &Case, seconds: u32) -> anyhow::Result<
 }
 
 fn metadata(options: &Options) -> anyhow::Result<()> {
-    let mut cluster = Cluster::prepare(&tools::bin_dir(), &tools::target().join("bench"), 3, 1)?;
-    cluster.start(|_| true)?;
-    watch::form(&cluster)?;
+    let cluster = cluster(1)?;
     println!("\n## metadata commits, 3 members on one disk");
     let mut command = cluster.client();
     command.args(["bench", "metadata", "--clients", "1,64,256", "--seconds", &options.seconds.to_string()]);
@@ -223,9 +270,7 @@ fn etcd(options: &Options) -> anyhow::Result<()> {
 
 /// A file goes through one node; neither that node nor the client may grow with it.
 fn upload_memory() -> anyhow::Result<()> {
-    let mut cluster = Cluster::prepare(&tools::bin_dir(), &tools::target().join("bench"), 3, 2)?;
-    cluster.start(|_| true)?;
-    watch::form(&cluster)?;
+    let cluster = cluster(2)?;
     let before = cluster.resident_bytes_max();
     let path = cluster.dir.join("large.bin");
     // Zeros without blocks: nothing on the way looks for them, and reading them costs no disk.

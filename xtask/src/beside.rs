@@ -3,20 +3,16 @@
 //! **Invariants.** Rounds alternate, and the medians of each side are compared. Our cluster is stopped while the other one is measured.
 //! The other one idles while ours is, which costs it nothing and us some hundredths of a core.
 
-use std::{
-    fs,
-    path::{Path, PathBuf},
-    process::Command,
-};
+use std::{fs, path::PathBuf, process::Command};
 
 use anyhow::{Context, ensure};
 use clap::ValueEnum;
-use pacsvault_harness::{Cluster, cpu_seconds};
+use pacsvault_harness::cpu_seconds;
 use serde_json::Value;
 
 use crate::{
     bench::{self, Case, Options},
-    tools, watch,
+    tools,
 };
 
 /// Whom to measure beside us.
@@ -98,10 +94,8 @@ impl Drop for Ceph {
 }
 
 /// Our cluster, new for each measurement.
-fn ours(case: &Case, seconds: u32, dir: &Path) -> anyhow::Result<Row> {
-    let mut cluster = Cluster::prepare(&tools::bin_dir(), dir, 3, 2)?;
-    cluster.start(|_| true)?;
-    watch::form(&cluster)?;
+fn ours(case: &Case, seconds: u32) -> anyhow::Result<Row> {
+    let cluster = bench::cluster(2)?;
     let [mb_per_second, _, _, _, _, nodes_cpu_s_per_gb] = bench::transfer(&cluster, case, seconds)?;
     Ok(Row { mb_per_second, cpu_s_per_gb: nodes_cpu_s_per_gb })
 }
@@ -114,7 +108,7 @@ pub fn ceph(options: &Options) -> anyhow::Result<()> {
     for case in bench::CASES.iter().filter(|case| !case.via_node) {
         let (mut us, mut them) = (Vec::new(), Vec::new());
         for _ in 0..options.rounds {
-            us.push(ours(case, options.seconds, &tools::target().join("bench"))?);
+            us.push(ours(case, options.seconds)?);
             them.push(ceph.measure(case, options.seconds)?);
         }
         let median = |rows: &[Row], pick: fn(&Row) -> f64| bench::median(rows.iter().map(pick).collect());

@@ -9,10 +9,11 @@
 //! Modules: [`net`] (the wide network), [`attach`] (a cluster that runs already), [`driver`] (how nodes are started, killed and harmed), [`scenario`] (what is done),
 //! [`stage`] (all that a run needs, and its course), [`runner`] (step after step), [`eyes`] (what is seen of the cluster), [`measure`]
 //! (figures), [`verdict`] (what must hold at the end), [`record`] (what a run leaves behind), [`report`] (what people read),
-//! [`gameday`] (commands for clusters that are not ours), [`interrupt`] (who wants it to end). Cluster, sessions and history are those
-//! of all tests: `pacsvault-testkit`.
+//! [`gameday`] (commands for clusters that are not ours), [`interrupt`] (who wants it to end), [`distance`] (what it costs).
+//! Cluster, sessions and history are those of all tests: `pacsvault-testkit`.
 
 pub mod attach;
+pub mod distance;
 pub mod driver;
 pub mod eyes;
 pub mod gameday;

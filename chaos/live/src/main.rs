@@ -17,7 +17,7 @@ use std::{
 use anyhow::{Context, bail};
 use clap::Parser;
 use pacsvault_chaos_live::{
-    attach,
+    attach, distance,
     driver::{
         Ability, Driver,
         kubectl::{self, Kubectl},
@@ -78,6 +78,7 @@ fn start(command: Command) -> anyhow::Result<bool> {
         Command::Attach(attach) => attach.run(),
         Command::Report(report) => report.run(),
         Command::Networks => speed::measure(&std::env::current_exe()?).map(|()| true),
+        Command::Distance => distance::measure(&std::env::temp_dir()).map(|()| true),
         Command::Echo { address } => speed::echo(&address).map(|()| true),
         Command::HoldNetwork => hold_network().map(|()| true),
     }
