@@ -68,6 +68,9 @@ They take unique keys only, without wildcards.
 For C-GET the syntax is agreed before the instances are known. Of a context with plain and compressed syntaxes a plain one is accepted, since every
 instance can go out in it. To get compressed instances as they are, propose their syntax in a context of its own.
 
+Frames of lossy JPEG and of JPEG 2000 that are asked for uncompressed come as RGB, pixel by pixel, while the metadata describe what is stored.
+Pixel data in Explicit VR Big Endian are turned by words of 16 bits, as their VR says, also with 32 bits allocated. Such deep images are not rendered.
+
 QIDO-RS always answers with all keys of the level, which is also what `includefield=all` gives. Any other attribute can be named in `includefield`;
 for a study or a series it is that of its first instance. WADO-RS answers with a `Warning` when the instances are of more than one patient.
 

@@ -10,7 +10,8 @@ use dicom_core::{DataElement, PrimitiveValue, VR, value::PixelFragmentSequence};
 use dicom_dictionary_std::tags;
 use dicom_object::{FileDicomObject, InMemDicomObject, OpenFileOptions, file::ReadPreamble};
 use dicom_pixeldata::{
-    ConvertOptions, DecodedPixelData, PixelDecoder, Transcode, VoiLutOption, WindowLevel,
+    ConvertOptions, DecodedPixelData, PhotometricInterpretation, PixelDecoder, PlanarConfiguration, Transcode,
+    VoiLutOption, WindowLevel,
     image::{DynamicImage, ImageFormat, RgbImage, codecs::jpeg::JpegEncoder, imageops::FilterType},
 };
 use dicom_transfer_syntax_registry::{TransferSyntaxIndex, TransferSyntaxRegistry};
@@ -227,6 +228,36 @@ fn coloured(object: &Object, pixels: &DecodedPixelData<'_>) -> Option<DynamicIma
     RgbImage::from_raw(pixels.columns(), pixels.rows(), bytes).map(DynamicImage::ImageRgb8)
 }
 
+/// A picture of brightness and two colours (`SPEC: PS3.3 §C.7.6.3.1.2`); `None` of all others. The library gets green wrong.
+fn from_ybr(pixels: &DecodedPixelData<'_>) -> Option<DynamicImage> {
+    let (data, count) = (pixels.data(), pixels.columns() as usize * pixels.rows() as usize);
+    let is_ybr = *pixels.photometric_interpretation() == PhotometricInterpretation::YbrFull;
+    if !is_ybr || pixels.bits_allocated() != 8 || data.len() < 3 * count {
+        return None;
+    }
+    let (next_pixel, next_sample) =
+        if pixels.planar_configuration() == PlanarConfiguration::Standard { (3, 1) } else { (1, count) };
+    let colour = |at: usize| {
+        let [y, blue, red] = [0, 1, 2].map(|sample| i32::from(data[at * next_pixel + sample * next_sample]));
+        let (blue, red) = (blue - 128, red - 128);
+        let thousandths = [1_402 * red, -344 * blue - 714 * red, 1_772 * blue];
+        thousandths.map(|more| u8::try_from(((1_000 * y + more + 500) / 1_000).max(0)).unwrap_or(u8::MAX))
+    };
+    RgbImage::from_raw(pixels.columns(), pixels.rows(), (0..count).flat_map(colour).collect())
+        .map(DynamicImage::ImageRgb8)
+}
+
+/// Center and width of all values of a grey image that does not say how it is to look.
+fn whole_range(object: &Object, pixels: &DecodedPixelData<'_>) -> Option<(f64, f64)> {
+    let says = matches!(pixels.window(), Ok(Some(_))) || object.get(tags::VOILUT_SEQUENCE).is_some();
+    if says || pixels.samples_per_pixel() != 1 || pixels.bits_allocated() != 16 {
+        return None;
+    }
+    let values = pixels.to_vec::<f32>().ok()?.into_iter().map(f64::from);
+    let (low, high) = values.fold((f64::MAX, f64::MIN), |(low, high), value| (low.min(value), high.max(value)));
+    Some((low.midpoint(high), high - low))
+}
+
 /// Two brightnesses and the colours that they share become two whole pixels.
 fn with_full_colours(bytes: &[u8]) -> Vec<u8> {
     let pairs = bytes.as_chunks::<4>().0.iter();
@@ -291,15 +322,15 @@ pub async fn plain_frame(file: File, frame: Frame) -> Result<Bytes, String> {
 /// # Errors
 /// It cannot be decoded; in words for people.
 pub async fn picture(file: File, frame: Frame, look: Look) -> Result<Bytes, String> {
-    let window = match look.window {
-        Some((center, width)) => VoiLutOption::Custom(WindowLevel { center, width: width.max(1.0) }),
-        None => VoiLutOption::Default,
-    };
-    let options = ConvertOptions::new().with_voi_lut(window).force_8bit();
     let shown = move |object: &Object, pixels: &DecodedPixelData<'_>| {
-        if let Some(image) = coloured(object, pixels) {
+        if let Some(image) = coloured(object, pixels).or_else(|| from_ybr(pixels)) {
             return written(&image, look);
         }
+        let window = match look.window.or_else(|| whole_range(object, pixels)) {
+            Some((center, width)) => VoiLutOption::Custom(WindowLevel { center, width: width.max(1.0) }),
+            None => VoiLutOption::Default,
+        };
+        let options = ConvertOptions::new().with_voi_lut(window).force_8bit();
         let image = pixels.to_dynamic_image_with_options(0, &options);
         written(&image.map_err(|error| format!("it cannot be shown: {error}"))?, look)
     };

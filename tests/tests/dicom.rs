@@ -15,7 +15,8 @@ use pacsvault_harness::{Cluster, Gateway, free_ports, output};
 use pacsvault_testkit::{Bed, PATIENCE, python, refusal::says, skip};
 
 const TMP: &str = env!("CARGO_TARGET_TMPDIR");
-const PACKAGES: [&str; 5] = ["httpx[http2]==0.*", "pynetdicom==3.*", "pydicom==3.*", "dicomweb-client==0.*", "numpy"];
+const PACKAGES: [&str; 6] =
+    ["httpx[http2]==0.*", "pynetdicom==3.*", "pydicom==3.*", "dicomweb-client==0.*", "numpy", "pillow"];
 const RIGHTS: &str = "others = [\"store\", \"query\", \"retrieve\"]";
 
 /// A port for the program that the gateway calls back.

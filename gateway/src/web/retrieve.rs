@@ -42,6 +42,7 @@ use crate::{
 
 const SYNTAX: u32 = 0x0002_0010;
 const CLASS: u32 = 0x0008_0016;
+const FRAME_COUNT: u32 = 0x0028_0008;
 const DICOM: &str = "application/dicom";
 /// Images that are read ahead of the one that goes out.
 const AHEAD: usize = 3;
@@ -429,12 +430,13 @@ pub async fn bulk_data(
         Some((Ok(at), Ok(length))) => (entry.data_at.saturating_add(at), length),
         _ if name == "pixels" => {
             let frames = shared.gateway.index.frames(&sealed, entry.clone()).await?;
-            if frames.is_empty() {
-                return Err(refused("values of this image cannot be had apart: ask for the whole"));
-            }
-            // Compressed pixel data have a part for each frame (`SPEC: PS3.18 §8.7.3.3.2`).
-            if !syntax::is_plain(&entry.syntax) {
-                let (all, medias) = ((1..=frames.len()).collect(), accepted(&headers, &[]));
+            // What does not lie there as it goes out has a part for each frame (`SPEC: PS3.18 §8.7.3.3.2`).
+            if frames.is_empty() || !syntax::is_plain(&entry.syntax) {
+                let count = value(sealed.attributes(), FRAME_COUNT).parse().unwrap_or(1).max(1);
+                if count > FRAMES_MAX {
+                    return Err(refused("this image has too many frames for one answer: ask for some under /frames"));
+                }
+                let (all, medias) = ((1..=count).collect(), accepted(&headers, &[]));
                 return frames_of(shared, (sealed, entry), all, &medias, &base(&headers)).await;
             }
             let pieces = || frames.iter().flatten();

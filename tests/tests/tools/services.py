@@ -4,6 +4,7 @@ usage: services.py PART DIMSE_PORT TLS_PORT WEB_ADDRESS OWN_PORT PKI_FOLDER
 PART names a function below. The gateway reaches PEER at OWN_PORT, lets SECURE in with TLS only, and commits to LENIENT what is stored.
 """
 
+import io
 import queue
 import socket
 import ssl
@@ -13,6 +14,7 @@ import warnings
 import httpx
 import numpy
 import pydicom
+from PIL import Image
 from pydicom.data import get_testdata_file
 from pydicom.dataset import Dataset
 from pydicom.uid import ExplicitVRLittleEndian, RLELossless, generate_uid
@@ -96,6 +98,18 @@ def converted_images_look_the_same():
         assert numpy.array_equal(back.pixel_array, image.pixel_array), image.PhotometricInterpretation
 
 
+def pictures_show_what_is_there():
+    def picture(image):
+        store(image)
+        place = f"studies/{image.StudyInstanceUID}/series/{image.SeriesInstanceUID}/instances/{image.SOPInstanceUID}"
+        answer = web.get(f"/dicom-web/{place}/rendered", headers={"Accept": "image/png"}).raise_for_status()
+        return numpy.asarray(Image.open(io.BytesIO(answer.content)), int)
+
+    colours = sample("SC_ybr_full_422_uncompressed.dcm")
+    assert abs(picture(colours) - colours.pixel_array).max() <= 2, "other colours"
+    assert numpy.ptp(picture(sample("JPEG2000.dcm"))) > 250, "signed values without a window are not seen"
+
+
 def retrieval_goes_on_after_a_failure_and_ends_when_cancelled():
     study = generate_uid()
     images = [sample(StudyInstanceUID=study) for _ in range(5)]
@@ -128,6 +142,7 @@ def strangers_take_neither_memory_nor_places():
 def all_is_well():
     only_certificates_get_in()
     converted_images_look_the_same()
+    pictures_show_what_is_there()
     retrieval_goes_on_after_a_failure_and_ends_when_cancelled()
     the_web_tells_what_is_asked_and_of_two_patients()
     strangers_take_neither_memory_nor_places()
