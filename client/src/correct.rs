@@ -7,6 +7,10 @@ use std::{collections::BTreeSet, fmt::Write};
 
 use bytes::Bytes;
 use pacsvault_coordinator::PutHeader;
+use pacsvault_dicom::{
+    correction::{mean, meant},
+    patient_label,
+};
 use pacsvault_model::{
     catalog::{SealedInstance, command::Attribute},
     documents::{CORRECTION, MEANT_PATIENTS, correction_of},
@@ -19,8 +23,7 @@ use crate::{Acked, Client, Source};
 
 /// Reason for the Attribute Modification: why somebody corrected something.
 const REASON: u32 = 0x0400_0565;
-/// Patient ID.
-pub const PATIENT_ID: u32 = 0x0010_0020;
+const PATIENT_ID: u32 = 0x0010_0020;
 const ISSUER: u32 = 0x0010_0021;
 const STUDY: u32 = 0x0020_000d;
 /// What tells one patient from another, and is taken over when they are merged: name, ID, issuer, date of birth and sex.
@@ -83,9 +86,8 @@ impl Client {
         attributes.retain(|attribute| attribute.tag != REASON);
         if attributes.iter().all(|attribute| attribute.tag == MEANT_PATIENTS) {
             attributes.clear();
-        } else if attributes.iter().all(|attribute| attribute.tag != MEANT_PATIENTS) {
-            let value = Vec::from_iter(self.patients_shown(study).await?).join("\\");
-            attributes.push(Attribute { tag: MEANT_PATIENTS, value });
+        } else if meant(&attributes).is_none() {
+            mean(&mut attributes, self.patients_shown(study).await?);
         }
         // Each is other content than the last one, also when the same counts again: so it is a version of its own.
         let mut text = format!("correction {} of study {study}: {why}\n", last + 1);
@@ -149,13 +151,13 @@ impl Client {
         Ok(returned)
     }
 
-    /// The patients' IDs that stand in the images of a study, whatever was corrected; none when it has no images.
+    /// The patients that the images of a study name, as [`patient_label`] calls them, whatever was corrected; none when it has no images.
     ///
     /// # Errors
     /// Nobody answers.
     pub async fn patients_shown(&self, study: &Uid) -> Result<BTreeSet<String>, Fault> {
         let images = self.images(&self.config().tenant, Scope::Study(study.clone())).await?;
-        Ok(images.iter().map(|image| value(image.attributes(), PATIENT_ID).to_owned()).collect())
+        Ok(images.iter().map(|image| patient_label(image.attributes())).collect())
     }
 
     /// The patients' IDs that a study is found by.

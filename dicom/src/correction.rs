@@ -1,10 +1,12 @@
 //! What was corrected of a study, in place of what its images say.
 
+use std::collections::BTreeSet;
+
 use pacsvault_model::{catalog::command::Attribute, documents::MEANT_PATIENTS};
 
 use crate::{
     attributes::{Level, STUDY, indexed},
-    patient::ID,
+    patient_label,
 };
 
 /// Whether a correction can say this: all that describes a patient or a study, but for the study's UID.
@@ -12,12 +14,21 @@ pub fn is_correctable(tag: u32) -> bool {
     tag != STUDY && indexed(tag).is_some_and(|attribute| attribute.level == Level::Study)
 }
 
+/// The patients whose images a correction is meant for, each as [`patient_label`] calls them; `None`: all.
+pub fn meant(correction: &[Attribute]) -> Option<BTreeSet<String>> {
+    let list = correction.iter().find(|attribute| attribute.tag == MEANT_PATIENTS)?;
+    Some(list.value.split('\\').map(str::to_owned).collect())
+}
+
+/// Makes a correction one for the images of these patients.
+pub fn mean(correction: &mut Vec<Attribute>, patients: BTreeSet<String>) {
+    correction.retain(|attribute| attribute.tag != MEANT_PATIENTS);
+    correction.push(Attribute { tag: MEANT_PATIENTS, value: Vec::from_iter(patients).join("\\") });
+}
+
 /// What of `correction` counts for an image. Nothing, if it is of a patient whom nobody meant: that would merge two patients.
 pub fn for_image(image: &[Attribute], correction: &[Attribute]) -> Vec<Attribute> {
-    let value = |all: &[Attribute], tag| all.iter().find(|it| it.tag == tag).map(|it| it.value.clone());
-    let id = value(image, ID).unwrap_or_default();
-    let is_meant = value(correction, MEANT_PATIENTS)
-        .is_none_or(|meant| format!("\\{meant}\\").contains(&format!("\\{id}\\")) || value(correction, ID) == Some(id));
+    let is_meant = meant(correction).is_none_or(|meant| meant.contains(&patient_label(image)));
     correction.iter().filter(|right| is_meant && is_correctable(right.tag)).cloned().collect()
 }
 
@@ -45,9 +56,10 @@ mod tests {
         correct(&mut attributes, &of(&[(0x0010_0020, "2"), (0x0010_0010, ""), (0x0008_0060, "MR"), (STUDY, "1.3")]));
         assert_eq!(attributes, of(&[(0x0008_0060, "CT"), (0x0010_0020, "2"), (STUDY, "1.2")]));
 
-        let correction = of(&[(ID, "2"), (MEANT_PATIENTS, "1\\13")]);
-        for (shown, counts) in [("1", true), ("13", true), ("2", true), ("3", false), ("", false)] {
-            assert_eq!(for_image(&of(&[(ID, shown)]), &correction).len(), usize::from(counts), "patient {shown}");
-        }
+        let (name, id, issuer) = (0x0010_0010, 0x0010_0020, 0x0010_0021);
+        let correction = of(&[(id, "2"), (MEANT_PATIENTS, "13\\1@North\\Doe")]);
+        let counts = |image: &[(u32, &str)]| !for_image(&of(image), &correction).is_empty();
+        assert!(counts(&[(id, "13")]) && counts(&[(id, "1"), (issuer, "North")]) && counts(&[(name, "Doe")]));
+        assert!(!counts(&[(id, "2")]) && !counts(&[(id, "1"), (issuer, "South")]) && !counts(&[(name, "Roe")]));
     }
 }

@@ -31,5 +31,5 @@ mod stream;
 pub use attributes::{COUNTED, INDEXED, Indexed, Level, TRANSFER_SYNTAX, Vr, keyword, searched, searched_by_name};
 pub use error::Error;
 pub use header::{Header, read, read_file, read_start};
-pub use patient::Patient;
+pub use patient::{Patient, patient_label};
 pub use stream::STREAM_BYTES_MAX;

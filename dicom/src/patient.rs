@@ -3,8 +3,21 @@
 use pacsvault_model::{catalog::command::Attribute, ids::Digest};
 
 const NAME: u32 = 0x0010_0010;
-pub(crate) const ID: u32 = 0x0010_0020;
+const ID: u32 = 0x0010_0020;
 const ISSUER: u32 = 0x0010_0021;
+
+/// What people call the patient of an image: `ID`, `ID@ISSUER`, or the name where it has no ID.
+pub fn patient_label(attributes: &[Attribute]) -> String {
+    let value =
+        |tag: u32| attributes.iter().find(|attribute| attribute.tag == tag).map_or("", |attribute| &attribute.value);
+    let label = match (value(ID), value(ISSUER)) {
+        ("", _) => value(NAME).to_owned(),
+        (id, "") => id.to_owned(),
+        (id, issuer) => format!("{id}@{issuer}"),
+    };
+    // That stands between several of them.
+    label.replace('\\', "/")
+}
 
 /// Whom an image shows, in a form that can only be compared.
 #[derive(Debug, Clone, Default)]

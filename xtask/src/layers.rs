@@ -66,7 +66,18 @@ const CRATES: &[Crate] = &[
     Crate {
         dir: "client",
         name: "client",
-        may_use: &["model", "ports", "keys", "runtime", "security", "coordinator", "view", "proto", "transport"],
+        may_use: &[
+            "model",
+            "ports",
+            "keys",
+            "runtime",
+            "security",
+            "coordinator",
+            "view",
+            "proto",
+            "transport",
+            "dicom",
+        ],
     },
     Crate {
         dir: "client/cli",

@@ -2,19 +2,19 @@
 
 use std::collections::BTreeSet;
 
-use pacsvault_client::correct::{PATIENT_ID, reason, said};
-use pacsvault_dicom::{correction::is_correctable, keyword, searched_by_name};
-use pacsvault_model::{
-    catalog::{SealedInstance, command::Attribute},
-    documents::MEANT_PATIENTS,
+use pacsvault_client::correct::{reason, said};
+use pacsvault_dicom::{
+    correction::{is_correctable, mean, meant},
+    keyword, searched_by_name,
 };
+use pacsvault_model::catalog::{SealedInstance, command::Attribute};
 use serde_json::{Map, Value, json};
 
 use super::{
     Context,
     args::{Correct, Merge},
     failure::Failure,
-    output::{counted, remark, table, time_text},
+    output::{remark, table, time_text},
 };
 
 /// What counted after version `number`: of 0, and of none that is known, nothing but the images.
@@ -28,34 +28,28 @@ fn after(history: &[SealedInstance], number: u32) -> Result<Vec<Attribute>, Fail
     }
 }
 
-/// What a further correction begins with: all that counts now, for the images that it counts for, or else for those `of` these patients.
-fn carried_on(mut present: Vec<Attribute>, of: &[String]) -> Result<Vec<Attribute>, Failure> {
-    let value = |tag| present.iter().find(|it| it.tag == tag).map(|it| it.value.clone());
-    let mut meant: BTreeSet<String> = of.iter().cloned().collect();
-    if let Some(before) = value(MEANT_PATIENTS) {
-        // Images that came with the corrected ID are of that patient, too.
-        let corrected = value(PATIENT_ID).filter(|id| !id.is_empty());
-        let all: BTreeSet<String> = before.split('\\').map(str::to_owned).chain(corrected).collect();
-        if !meant.is_subset(&all) {
-            return Err(Failure::usage(format!(
-                "a study has one correction, and this one's is for the images of {all:?}"
-            ))
-            .hint("`--back-to 0` takes it back; then correct anew"));
-        }
-        meant = all;
+/// Whose images a correction is for: those `of` the named patients, among all that are `shown`. It carries on one for those `before`.
+fn whose(shown: BTreeSet<String>, before: &BTreeSet<String>, of: &[String]) -> Result<BTreeSet<String>, Failure> {
+    let is_clear = of.is_empty() && (shown.len() == 1 || shown == *before);
+    let meant = if is_clear { shown.clone() } else { of.iter().cloned().collect() };
+    if meant.is_empty() || !meant.is_subset(&shown) {
+        return Err(Failure::usage(format!("the images of this study came as those of {shown:?}"))
+            .hint("say which of these are meant: --of PATIENT, once for each"));
     }
-    present.retain(|attribute| attribute.tag != MEANT_PATIENTS);
-    if !meant.is_empty() {
-        present.push(Attribute { tag: MEANT_PATIENTS, value: Vec::from_iter(meant).join("\\") });
+    if !before.is_subset(&meant) {
+        return Err(Failure::usage(format!(
+            "a study has one correction, and this one's is for the images of {before:?}"
+        ))
+        .hint("if all are one patient, name each with --of; `--back-to 0` gives that correction up"));
     }
-    Ok(present)
+    Ok(meant)
 }
 
 fn show(context: &Context, history: &[SealedInstance]) {
     let mut rows = Vec::new();
     for sealed in history {
         let mut all = said(sealed);
-        let meant = all.iter().find(|it| it.tag == MEANT_PATIENTS).map(|it| it.value.clone());
+        let meant = Vec::from_iter(meant(&all).unwrap_or_default());
         all.retain(|it| is_correctable(it.tag));
         if context.out.json {
             let attributes: Map<String, Value> =
@@ -72,7 +66,7 @@ fn show(context: &Context, history: &[SealedInstance]) {
             sealed.version.to_string(),
             time_text(sealed.time.0),
             by,
-            meant.unwrap_or_default(),
+            meant.join(", "),
             what,
             reason(sealed).to_owned(),
         ]);
@@ -100,7 +94,7 @@ pub async fn correct(context: &Context, args: Correct) -> Result<(), Failure> {
     let mut right = match args.back_to {
         Some(number) => after(&known, number)?,
         None if args.terms.is_empty() => return Err(Failure::usage("say what is right, as PatientID=4711")),
-        None => carried_on(known.last().map(said).unwrap_or_default(), &args.of)?,
+        None => known.last().map(said).unwrap_or_default(),
     };
     for term in &args.terms {
         let (name, value) =
@@ -117,10 +111,9 @@ pub async fn correct(context: &Context, args: Correct) -> Result<(), Failure> {
     if patients.is_empty() {
         return Err(Failure::failed("PV-NOT-FOUND", format!("no image is stored in study {}", args.study)));
     }
-    let is_clear = patients.len() == 1 || right.is_empty() || right.iter().any(|it| it.tag == MEANT_PATIENTS);
-    if !is_clear || args.of.iter().any(|id| !patients.contains(id)) {
-        return Err(Failure::usage(format!("the images of this study have the patient IDs {patients:?}"))
-            .hint("say whose images are meant: --of ID, once for each"));
+    if args.back_to.is_none() {
+        let before = meant(&right).unwrap_or_default();
+        mean(&mut right, whose(patients, &before, &args.of)?);
     }
     client.correct(&args.study, right, why).await?;
     show(context, &client.corrections(&args.study).await?);
@@ -134,10 +127,16 @@ pub async fn merge(context: &Context, args: Merge) -> Result<(), Failure> {
         client.unmerge(&args.from, &args.into).await?.len()
     } else {
         let merged = client.merge(&args.from, &args.into).await?;
-        for study in &merged.left_alone {
-            remark(format!(
-                "note: study {study} was left alone: it has images of another patient, too; `pacsvault correct {study} --of ID` corrects it"
-            ));
+        if !merged.left_alone.is_empty() {
+            let left: Vec<&str> = merged.left_alone.iter().map(|study| study.as_str()).collect();
+            let text = format!(
+                "studies merged: {}; left alone, for they have images of another patient, too: {}",
+                merged.studies.len(),
+                left.join(" ")
+            );
+            return Err(
+                Failure::failed("PV-INVALID", text).hint("`pacsvault correct STUDY --of PATIENT …` corrects each")
+            );
         }
         merged.studies.len()
     };
@@ -145,8 +144,8 @@ pub async fn merge(context: &Context, args: Merge) -> Result<(), Failure> {
     context.out.either(&value, || match (changed, args.undo) {
         (0, false) => format!("there is no study of a patient with the ID {}", args.from),
         (0, true) => format!("no study of {} came from {}", args.into, args.from),
-        (_, false) => format!("{} of {} now belong to {}", counted(changed, "study"), args.from, args.into),
-        (_, true) => format!("{} belong to {} again", counted(changed, "study"), args.from),
+        (_, false) => format!("studies of {} that now belong to {}: {changed}", args.from, args.into),
+        (_, true) => format!("studies that belong to {} again: {changed}", args.from),
     });
     Ok(())
 }
@@ -157,12 +156,12 @@ mod tests {
 
     #[test]
     fn a_further_correction_is_for_the_same_patient_and_no_other() {
-        let with = |meant: &str| {
-            [(PATIENT_ID, "2"), (MEANT_PATIENTS, meant)]
-                .map(|(tag, value)| Attribute { tag, value: value.to_owned() })
-                .to_vec()
-        };
-        assert_eq!(carried_on(with("1"), &[]).ok(), Some(with("1\\2")));
-        assert!(carried_on(with("1"), &["3".to_owned()]).is_err());
+        let all = |text: &str| text.split_whitespace().map(str::to_owned).collect::<BTreeSet<_>>();
+        let asked = |shown, before, of| whose(all(shown), &all(before), &Vec::from_iter(all(of))).ok();
+        assert_eq!([asked("A", "", ""), asked("A B", "A", "A")], [Some(all("A")), Some(all("A"))]);
+        assert_eq!(
+            [asked("A B", "", ""), asked("A B", "A", ""), asked("A B", "A", "B"), asked("A", "", "Z")],
+            [const { None }; 4]
+        );
     }
 }

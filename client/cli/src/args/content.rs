@@ -84,8 +84,8 @@ pub struct Correct {
     /// Why; kept with the correction
     #[arg(long, value_name = "TEXT")]
     pub why: Option<String>,
-    /// Only for images that came with this patient ID, where the study has those of several
-    #[arg(long, value_name = "ID", requires = "terms")]
+    /// Only for images that came as this patient's, where the study has those of several: ID, ID@ISSUER, or the name of who has no ID
+    #[arg(long, value_name = "PATIENT", requires = "terms", conflicts_with = "back_to")]
     pub of: Vec<String>,
     /// What counted after this correction counts again; 0: what the images say
     #[arg(long, value_name = "N", conflicts_with = "terms")]
