@@ -21,7 +21,6 @@
 mod autopilot;
 mod clock;
 mod facade;
-mod followers;
 mod gate;
 mod greeting;
 mod holds;
@@ -34,7 +33,6 @@ mod network;
 pub mod options;
 mod propose;
 pub mod replica;
-mod replicate;
 pub mod rescue;
 mod rows;
 mod server;

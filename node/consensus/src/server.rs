@@ -67,8 +67,7 @@ impl<R: AsyncRuntime> Server<R> {
             }
         };
         let wall_millis = self.net.env.wall().0;
-        let has_readers = matches!(answered, Answered::Appended(_)) && self.net.state.was_awaited();
-        Ok(Bytes::from(stored(&Answer { answered: Some(answered), wall_millis, has_readers })))
+        Ok(Bytes::from(stored(&Answer { answered: Some(answered), wall_millis })))
     }
 
     async fn answer(self: Arc<Self>, envelope: Envelope) -> Result<Answered, Fault> {
