@@ -125,10 +125,21 @@ impl Cluster {
     /// goes to who leads, for anybody else would pass it on; but not one that waits for one node alone, as that may fall silent.
     pub fn targets(&self, request: &Request) -> VecDeque<Target> {
         let known = self.known();
-        let is_hasty = matches!(request, Request::Propose(_)) && patience(&self.options, request).is_some();
-        let leader = known.leader.iter().filter(|_| is_hasty);
-        let first = leader.chain(&known.preferred).cloned().collect();
+        let is_hasty = patience(&self.options, request).is_some();
+        let leader = known.leader.iter().filter(|_| is_hasty && matches!(request, Request::Propose(_)));
+        let nearer = if is_hasty && self.env.now() >= known.far_until { self.nearer(&known) } else { Vec::new() };
+        let first = leader.cloned().chain(nearer).chain(known.preferred.clone()).collect();
         self.in_order(&known, first, |node| node.state != NodeState::Removed).into()
+    }
+
+    /// The healthy nodes of the own site, while a node of another one has answered last: it was the first endpoint, or stood in.
+    fn nearer(&self, known: &Known) -> Vec<Target> {
+        let (Some(site), Some(last), Some((layout, _))) = (&self.options.site, &known.preferred, &known.layout) else {
+            return Vec::new();
+        };
+        let is_far = layout.nodes.values().any(|node| node.address == last.address && node.site != *site);
+        let is_well = |node: &&Node| node.state == NodeState::Up && !known.suspects.contains(node.id);
+        layout.nodes.values().filter(|node| is_far && node.site == *site).filter(is_well).map(target_of).collect()
     }
 
     /// Nodes that may coordinate for a client, best first. An endpoint that answered and is no node's own address comes before
@@ -178,11 +189,19 @@ impl Cluster {
     /// `target` answered, and before those that are still waited for.
     fn note_answer(&self, request: &Request, target: Target, waiting: &[Target]) {
         let mut known = self.known();
+        let now = self.env.now();
+        if request.only_reads()
+            && known.layout.is_some()
+            && now >= known.far_until
+            && known.preferred.as_ref() == Some(&target)
+        {
+            known.far_until = MonoTime(now.0 + UNSERVED_FOR);
+        }
         // Who makes changes may be far away: questions go on to somebody near.
         if request.only_reads() && (waiting.is_empty() || known.preferred.is_none()) {
             known.preferred = Some(target);
         }
-        let until = MonoTime(self.env.now().0 + OVERTAKEN_FOR);
+        let until = MonoTime(now.0 + OVERTAKEN_FOR);
         for overtaken in waiting {
             known.suspects.ask_last(&overtaken.address, until);
         }

@@ -41,6 +41,8 @@ pub struct Known {
     latencies: BTreeMap<NodeId, Vec<Duration>>,
     /// Who answered last.
     pub preferred: Option<Target>,
+    /// Until then it is asked first though it is far: nearer ones had their turn.
+    pub far_until: MonoTime,
     /// Who led when that was last asked.
     pub leader: Option<Target>,
     coders: BTreeMap<Code, Coder>,

@@ -69,6 +69,20 @@ async fn a_change_goes_to_who_leads_and_a_question_to_who_is_near() {
 }
 
 #[tokio::test]
+async fn questions_stay_at_the_own_site_though_the_first_endpoint_is_elsewhere() {
+    let world = World::new(4, 2);
+    let site_of = |node: u8| world.layout.nodes[&NodeId(node.into())].site.clone();
+    let coordinator = world.coordinator(|options| {
+        patient_operations(options);
+        options.site = Some(site_of(NODES));
+    });
+    put(&coordinator, 1).await.expect("is stored");
+    coordinator.lookup(&key(1), None, at_least(0)).await.expect("is found");
+    assert_ne!(site_of(1), site_of(NODES));
+    assert_eq!(world.kept().lookups.last().map(|(node, _)| site_of(*node)), Some(site_of(NODES)));
+}
+
+#[tokio::test]
 async fn a_lookup_waits_for_writes_to_its_own_key_and_for_no_others() {
     let world = World::new(4, 2);
     let coordinator = world.coordinator(patient_operations);
