@@ -15,6 +15,7 @@ use std::sync::{
 /// Every tag. Another one does not compile.
 pub const TAGS: &[&str] = &[
     "recovery: answer to a task that was given up",
+    "recovery: append that overtook another sent again",
     "recovery: attempt answered with another's record is answered so again",
     "recovery: attempt sealed before answered with its record",
     "recovery: cluster told again what a node is like",

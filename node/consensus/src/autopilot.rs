@@ -132,7 +132,7 @@ pub(crate) async fn run<R: AsyncRuntime>(replica: Weak<Inner<R>>) {
             look(&inner, &metrics, &mut memory).await;
         } else {
             memory = Memory::default();
-            inner.net.leads(BTreeSet::new());
+            inner.net.followers().lead(BTreeSet::new());
         }
         let pause = inner.env.sleep(EVERY);
         drop(inner);
@@ -162,7 +162,7 @@ async fn look<R: AsyncRuntime>(inner: &Inner<R>, metrics: &RaftMetrics<Types<R>>
         memory.compared.0 = now;
     }
     memory.observe(inner, metrics, now);
-    inner.net.leads(metrics.membership_config.voter_ids().collect());
+    inner.net.followers().lead(metrics.membership_config.voter_ids().collect());
     inner.looked.lock().unwrap_or_else(PoisonError::into_inner).members = memory.seen(inner, metrics, now);
     if compare(inner, metrics, memory, now).await == Compared::Wrong {
         return;
@@ -646,7 +646,7 @@ async fn remembered<R: AsyncRuntime>(inner: &Inner<R>, upto: LogIndex) -> Option
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use std::sync::Arc;
 
     use bytes::Bytes;
@@ -673,19 +673,24 @@ mod tests {
 
     impl Peer for Answers {
         fn call(&self, _: &Target, _: Request, _: Duration) -> BoxFuture<'static, Result<Reply, Fault>> {
-            let answer = Answer { answered: Some(Answered::Held(LogIdRow::default())), wall_millis: 0 };
+            let answer = Answer { answered: Some(Answered::Held(LogIdRow::default())), ..Answer::default() };
             Box::pin(std::future::ready(Ok(Reply::Raft(Bytes::from(stored(&answer))))))
         }
     }
 
-    /// A replica of node 1, and how it looks when it leads three of which it hears nobody.
-    async fn leads_the_silent() -> (Arc<Inner<TokioRuntime>>, RaftMetrics<Types<TokioRuntime>>) {
+    /// A replica of node 1 that nobody has invited.
+    pub(crate) async fn replica_with(peer: Arc<dyn Peer>) -> Arc<Inner<TokioRuntime>> {
         let names = ("node-1".parse().expect("a name"), "site-1".parse().expect("a name"));
         let mut options = Options::new(NodeId(1), ClusterId([0; 16]), Incarnation([1; 16]), names, "node-1");
         options.autopilot = false;
         let (log, state) = (SimKvMedia::new().open(), SimKvMedia::new().open());
-        let replica = start::<TokioRuntime>(options, TokioEnv::current(), Arc::new(Answers), log, state).await;
-        let inner = replica.expect("it starts").inner;
+        let replica = start::<TokioRuntime>(options, TokioEnv::current(), peer, log, state).await;
+        replica.expect("it starts").inner
+    }
+
+    /// A replica of node 1, and how it looks when it leads three of which it hears nobody.
+    async fn leads_the_silent() -> (Arc<Inner<TokioRuntime>>, RaftMetrics<Types<TokioRuntime>>) {
+        let inner = replica_with(Arc::new(Answers)).await;
         let nodes: BTreeMap<u64, Member> = (1..=3).map(|id| (id, Member::default())).collect();
         let membership = Membership::new(vec![BTreeSet::from([1, 2, 3])], nodes).expect("all are known");
         let mut metrics = inner.metrics();

@@ -443,6 +443,7 @@ impl<R: AsyncRuntime> Inner<R> {
         if let Err(error) = self.raft.shutdown().await {
             tracing::warn!(%error, "openraft did not end cleanly");
         }
+        self.net.log.start_drain();
         let state = self.state.clone();
         if let Some(Err(error)) = blocking(self.env.as_ref(), move || state.flush()).await {
             tracing::warn!(%error, "the state was not flushed; the log replays");

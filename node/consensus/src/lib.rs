@@ -21,6 +21,7 @@
 mod autopilot;
 mod clock;
 mod facade;
+mod followers;
 mod gate;
 mod greeting;
 mod holds;
@@ -33,6 +34,7 @@ mod network;
 pub mod options;
 mod propose;
 pub mod replica;
+mod replicate;
 pub mod rescue;
 mod rows;
 mod server;

@@ -20,6 +20,7 @@ use std::{
     io,
     ops::{Bound, RangeBounds},
     sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
 };
 
 use bytes::Bytes;
@@ -32,7 +33,7 @@ use openraft::{
 use pacsvault_model::ids::{LogIndex, Term};
 use pacsvault_ports::{
     crash,
-    env::{SharedEnv, blocking},
+    env::{MonoTime, SharedEnv, blocking},
     kv::{Batch, Change, Durability, Kv, KvError},
 };
 
@@ -56,6 +57,8 @@ const ENTRY_END: &[u8] = b"f";
 const RESCUED_TERMS: u64 = 1 << 40;
 /// Most bytes merged into one synced batch: 4 MiB is 2–4 ms of a disk's bandwidth, about one sync.
 pub const MERGE_BYTES_MAX: usize = 4 << 20;
+/// How long the committed position waits to be written together with entries.
+const COMMITTED_LINGER: Duration = Duration::from_millis(25);
 /// Most entries fetched from the store in one scan.
 const SCAN_ROWS_MAX: usize = 256;
 /// Most bytes per piece of a stream of entries towards the state machine.
@@ -118,6 +121,10 @@ struct Inner {
     cache_bytes: usize,
     queue: VecDeque<Write>,
     draining: bool,
+    /// The queue is drained in a moment, if nothing else has it done.
+    lingering: bool,
+    /// When the newest entry came that changes the membership.
+    members_changed: Option<MonoTime>,
     next_seq: u64,
     written_seq: u64,
     /// The log is durable up to this index.
@@ -227,14 +234,38 @@ impl LogStore {
         self.shared.lock().vote
     }
 
+    /// When the newest entry came that changes the membership, in this life of the process.
+    pub(crate) fn members_changed(&self) -> Option<MonoTime> {
+        self.shared.lock().members_changed
+    }
+
     fn enqueue(&self, fill: impl FnOnce(&mut Inner, u64) -> Write) {
+        self.shared.lock().push(fill);
+        self.start_drain();
+    }
+
+    /// As [`LogStore::enqueue`], of what is not worth a thread and a write of its own while entries follow.
+    fn enqueue_lingering(&self, fill: impl FnOnce(&mut Inner, u64) -> Write) {
+        let mut inner = self.shared.lock();
+        inner.push(fill);
+        if std::mem::replace(&mut inner.lingering, true) {
+            return;
+        }
+        drop(inner);
+        let (log, over) = (Arc::downgrade(&self.shared), self.shared.env.sleep(COMMITTED_LINGER));
+        self.shared.env.spawn(Box::pin(async move {
+            over.await;
+            let Some(shared) = log.upgrade() else { return };
+            shared.lock().lingering = false;
+            Self { shared }.start_drain();
+        }));
+    }
+
+    /// Has all written that waits.
+    pub(crate) fn start_drain(&self) {
         let start = {
             let mut inner = self.shared.lock();
-            inner.next_seq += 1;
-            let seq = inner.next_seq;
-            let write = fill(&mut inner, seq);
-            inner.queue.push_back(write);
-            !std::mem::replace(&mut inner.draining, true)
+            !inner.queue.is_empty() && !std::mem::replace(&mut inner.draining, true)
         };
         if start {
             let shared = self.shared.clone();
@@ -271,6 +302,12 @@ impl LogStore {
 }
 
 impl Inner {
+    fn push(&mut self, fill: impl FnOnce(&mut Self, u64) -> Write) {
+        self.next_seq += 1;
+        let write = fill(self, self.next_seq);
+        self.queue.push_back(write);
+    }
+
     fn first_index(&self) -> u64 {
         self.purged.map_or(self.first, |id| id.index + 1)
     }
@@ -636,7 +673,7 @@ impl<R: AsyncRuntime> RaftLogStorage<Types<R>> for LogStore {
             Some(id) => Change::Put(COMMITTED.to_vec(), stored(&LogIdRow::from(id))),
             None => Change::Delete(COMMITTED.to_vec()),
         };
-        self.enqueue(|inner, seq| {
+        self.enqueue_lingering(|inner, seq| {
             inner.committed = committed;
             let durability = Durability::Buffered;
             Write { changes: vec![change], bytes: 32, durability, after_state: None, seq, end: None, done: None }
@@ -671,6 +708,9 @@ impl<R: AsyncRuntime> RaftLogStorage<Types<R>> for LogStore {
                 let index = entry.log_id.index;
                 end = Some(End::At(index));
                 begins |= inner.terms.appended(entry.log_id);
+                if matches!(entry.payload, EntryPayload::Membership(_)) {
+                    inner.members_changed = Some(self.shared.env.now());
+                }
                 inner.remember(entry, value.len(), seq);
                 changes.push(Change::Put(entry_key(index), value));
             }

@@ -76,6 +76,9 @@ pub(crate) struct Answer {
     /// What the clock of who answers shows.
     #[prost(uint64, tag = "6")]
     pub(crate) wall_millis: u64,
+    /// A reader has waited for an entry there since the last append.
+    #[prost(bool, tag = "9")]
+    pub(crate) has_readers: bool,
 }
 
 /// What is answered.

@@ -13,15 +13,14 @@ use std::{
 
 use bytes::Bytes;
 use futures::{
-    Stream, StreamExt,
+    Stream, TryStreamExt,
     future::{Either, join_all, select},
-    stream,
 };
 use openraft::{
     AsyncRuntime, OptionalSend, Snapshot,
     base::{BoxFuture, BoxStream},
     errors::{RPCError, ReplicationClosed, StreamingError, Unreachable},
-    network::{Backoff, RPCOption, RaftNetworkFactory, RaftNetworkV2, stream_append_sequential},
+    network::{Backoff, RPCOption, RaftNetworkFactory, RaftNetworkV2},
     raft::{
         AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult, TransferLeaderRequest,
         TransferLeaderResponse, VoteRequest, VoteResponse,
@@ -38,10 +37,12 @@ use pacsvault_ports::{
 
 use crate::{
     clock::Clocks,
+    followers::{Followers, Waiter},
     holds::Holds,
     identity::{Identity, SET_BACK, Standing},
     log_store::LogStore,
     messages::{Answer, Answered, Append, Ask, AskVote, Envelope, Greet, Hold, Nodes, Offer, Offered, Transfer},
+    replicate::{last_of, replicate},
     rows::{LogIdRow, RowError, VoteRow, member_row, membership_row, read, stored},
     snapshot::Checkpoints,
     state::{SnapshotData, State},
@@ -54,9 +55,9 @@ const OFFER_EVERY: Duration = Duration::from_millis(250);
 const OFFER_STALLED: Duration = Duration::from_secs(60);
 /// Failed offers in a row before the transfer is given up.
 const OFFER_FAILURES_MAX: u32 = 20;
-/// How long followers may not know that an entry is committed, when no other entry follows. Whoever reads there what it has just written
-/// waits as long; telling each commit by itself is a third of all that followers do for a write.
-const COMMIT_LINGER: Duration = Duration::from_millis(10);
+/// After a change of members everybody is served at once, until the autopilot has seen who votes. A follower that lacks the change
+/// may be unable to elect another leader.
+const MEMBERS_SETTLE: Duration = Duration::from_secs(2);
 /// Longest address that is believed: a DNS name of 253 bytes, a colon and five digits.
 const ADDRESS_BYTES_MAX: usize = 259;
 
@@ -98,8 +99,7 @@ pub(crate) struct Net {
     began: MonoTime,
     /// When a leader was last heard.
     leader_heard: Mutex<Option<MonoTime>>,
-    /// Whose holds this node tells while it leads.
-    voters: Mutex<BTreeSet<u64>>,
+    followers: Mutex<Followers>,
 }
 
 /// What a [`Net`] is made of.
@@ -145,7 +145,7 @@ impl Net {
             greeted_all: AtomicBool::new(false),
             moved: Mutex::default(),
             leader_heard: Mutex::default(),
-            voters: Mutex::default(),
+            followers: Mutex::default(),
         }
     }
 
@@ -201,9 +201,9 @@ impl Net {
         self.env.now().0.saturating_sub(self.began.0)
     }
 
-    /// This node leads these voters.
-    pub(crate) fn leads(&self, voters: BTreeSet<u64>) {
-        *guard(&self.voters) = voters;
+    /// Whom this node leads, and at which pace they follow.
+    pub(crate) fn followers(&self) -> MutexGuard<'_, Followers> {
+        guard(&self.followers)
     }
 
     /// This replica's id and clock.
@@ -213,7 +213,7 @@ impl Net {
 
     /// What a leader that has committed up to `committed` tells of itself and the voters.
     fn told_holds(&self, committed: Option<LogId>) -> Vec<Hold> {
-        let (own, voters) = (self.identity.replica(), guard(&self.voters).clone());
+        let (own, voters) = (self.identity.replica(), self.followers().voters().clone());
         // One that has just begun to lead repeats what the last one told, which was of voters.
         let renamed = |id: u64| node_of(id).0 != id;
         let mut told = self.holds.told(|id| id != own && (voters.is_empty() || voters.contains(&id) || renamed(id)));
@@ -394,6 +394,9 @@ impl Net {
             answered => {
                 // It has what it had before, if it was set back at all.
                 self.holds.takes_part(to);
+                if answer.has_readers {
+                    self.followers().has_readers(to, self.env.now());
+                }
                 // An older release does not tell.
                 if answer.wall_millis > 0 {
                     self.clocks.told(to, WallMillis(answer.wall_millis), self.env.now());
@@ -435,37 +438,68 @@ impl<R: AsyncRuntime> RaftNetworkFactory<Types<R>> for Factory {
 type Streaming<'s, R> =
     BoxFuture<'s, Result<BoxStream<'s, Result<StreamAppendResult<Types<R>>, RPCError<Types<R>>>>, RPCError<Types<R>>>>;
 
-/// The same appends, but one without entries waits for one with some: it only tells how far the log is committed, and the next one
-/// tells that, too.
-fn merged<R: AsyncRuntime>(
-    env: SharedEnv,
-    input: impl Stream<Item = AppendEntriesRequest<Types<R>>> + OptionalSend + Unpin + 'static,
-) -> BoxStream<'static, AppendEntriesRequest<Types<R>>> {
-    Box::pin(stream::unfold(input.fuse(), move |mut input| {
-        let env = env.clone();
-        async move {
-            let mut append = input.next().await?;
-            if append.entries.is_empty() {
-                let mut over = env.sleep(COMMIT_LINGER);
-                while append.entries.is_empty()
-                    && let Either::Left((Some(next), _)) = select(input.next(), &mut over).await
-                {
-                    append = next;
-                }
-            }
-            Some((append, input))
-        }
-    }))
-}
-
 /// Calls one node.
+#[derive(Clone)]
 pub(crate) struct Client {
-    net: Arc<Net>,
-    to: u64,
+    pub(crate) net: Arc<Net>,
+    pub(crate) to: u64,
     member: Member,
 }
 
 impl Client {
+    /// Who waits for this follower now.
+    pub(crate) fn waiter(&self) -> Waiter {
+        let now = self.net.env.now();
+        if self.net.log.members_changed().is_some_and(|then| now.0 < then.0 + MEMBERS_SETTLE) {
+            return Waiter::Readers;
+        }
+        self.net.followers().waiter(self.to, now)
+    }
+
+    /// Sends one append. `ttl` is openraft's limit, one heartbeat interval: right for heartbeats, too short for megabytes over a WAN.
+    pub(crate) fn append<R: AsyncRuntime>(
+        &self,
+        rpc: &AppendEntriesRequest<Types<R>>,
+        ttl: Duration,
+    ) -> BoxFuture<'static, Result<AppendEntriesResponse<Types<R>>, Fault>> {
+        let deadline = if rpc.entries.is_empty() { ttl } else { self.net.append_deadline.max(ttl) };
+        self.note_committed(rpc);
+        let mut append = Append::new(rpc);
+        if rpc.entries.is_empty() {
+            append.holds = self.net.told_holds(rpc.leader_commit);
+        }
+        let client = self.clone();
+        Box::pin(async move {
+            match client.ask(Ask::Append(append), deadline).await? {
+                Answered::Appended(row) => row.response().map_err(unreadable),
+                _ => Err(garbled("another answer")),
+            }
+        })
+    }
+
+    /// Notes what the follower holds by its answer to `rpc`.
+    pub(crate) fn note_held<R: AsyncRuntime>(
+        &self,
+        rpc: &AppendEntriesRequest<Types<R>>,
+        answer: &AppendEntriesResponse<Types<R>>,
+    ) {
+        let acknowledged = match answer {
+            AppendEntriesResponse::Success => last_of(rpc),
+            AppendEntriesResponse::PartialSuccess(upto) => *upto,
+            AppendEntriesResponse::Conflict | AppendEntriesResponse::HigherVote(_) => None,
+        };
+        if let Some(upto) = acknowledged {
+            self.net.holds.acknowledged(self.to, rpc.vote.leader_id.term, upto);
+            self.note_committed(rpc);
+        }
+    }
+
+    fn note_committed<R: AsyncRuntime>(&self, rpc: &AppendEntriesRequest<Types<R>>) {
+        if let Some(committed) = rpc.leader_commit {
+            self.net.holds.committed(self.to, rpc.vote.leader_id.term, committed);
+        }
+    }
+
     async fn ask(&self, ask: Ask, deadline: Duration) -> Result<Answered, Fault> {
         self.net.ask(self.to, &self.member, ask, deadline).await
     }
@@ -530,43 +564,16 @@ impl<R: AsyncRuntime> RaftNetworkV2<Types<R>> for Client {
         rpc: AppendEntriesRequest<Types<R>>,
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<Types<R>>, RPCError<Types<R>>> {
-        // openraft's limit is one heartbeat interval: right for heartbeats, too short for megabytes over a WAN.
-        let deadline =
-            if rpc.entries.is_empty() { option.hard_ttl() } else { self.net.append_deadline.max(option.hard_ttl()) };
-        let term = rpc.vote.leader_id.term;
-        let last = rpc.entries.last().map(|entry| entry.log_id).or(rpc.prev_log_id);
-        let note_committed = || {
-            if let Some(committed) = rpc.leader_commit {
-                self.net.holds.committed(self.to, term, committed);
-            }
-        };
-        note_committed();
-        let mut append = Append::new(&rpc);
-        if rpc.entries.is_empty() {
-            append.holds = self.net.told_holds(rpc.leader_commit);
-        }
-        let answered = self.ask(Ask::Append(append), deadline).await.map_err(rpc_error)?;
-        let Answered::Appended(row) = answered else { return Err(rpc_error(garbled("another answer"))) };
-        let response: AppendEntriesResponse<Types<R>> =
-            row.response().map_err(|error| rpc_error::<R>(unreadable(error)))?;
-        let acknowledged = match &response {
-            AppendEntriesResponse::Success => last,
-            AppendEntriesResponse::PartialSuccess(upto) => *upto,
-            AppendEntriesResponse::Conflict | AppendEntriesResponse::HigherVote(_) => None,
-        };
-        if let Some(upto) = acknowledged {
-            self.net.holds.acknowledged(self.to, term, upto);
-            note_committed();
-        }
-        Ok(response)
+        let answer = self.append(&rpc, option.hard_ttl()).await;
+        answer.inspect(|answer| self.note_held(&rpc, answer)).map_err(rpc_error)
     }
 
     fn stream_append<'s, S>(&'s mut self, input: S, option: RPCOption) -> Streaming<'s, R>
     where
         S: Stream<Item = AppendEntriesRequest<Types<R>>> + OptionalSend + Unpin + 'static,
     {
-        let merged = merged(self.net.env.clone(), input);
-        stream_append_sequential(self, merged, option)
+        let answers: BoxStream<'s, _> = Box::pin(replicate(self.clone(), input, option.hard_ttl()).map_err(rpc_error));
+        Box::pin(std::future::ready(Ok(answers)))
     }
 
     async fn vote(

@@ -5,13 +5,7 @@
 //! `entry_bytes_max` bytes unless one proposal alone is larger. A proposal waits for company only while others are in
 //! flight, and no longer than `linger`. An entry carries the time that a majority of the voters' clocks has reached.
 
-use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicUsize, Ordering},
-    },
-    time::Duration,
-};
+use std::{pin::pin, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures::future::{Either, select};
@@ -28,7 +22,7 @@ use pacsvault_model::{
     wire::{Entry, Proposal},
 };
 use pacsvault_ports::peer::{Class, Fault};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 
 use crate::{
     clock::entry_time,
@@ -98,7 +92,8 @@ impl<R: AsyncRuntime> Batcher<R> {
     /// Runs until the queue is closed and empty.
     pub(crate) async fn run(mut self) {
         let permits = Arc::new(Semaphore::new(ENTRIES_IN_FLIGHT_MAX));
-        let in_flight = Arc::new(AtomicUsize::new(0));
+        // It has a receiver for each entry.
+        let in_flight = watch::Sender::new(());
         let mut carried: Option<Waiting> = None;
         loop {
             let Some(first) = (match carried.take() {
@@ -110,19 +105,19 @@ impl<R: AsyncRuntime> Batcher<R> {
             let Ok(permit) = permits.clone().acquire_owned().await else { return };
             let mut gathered = Gathered::default();
             gathered.add(first);
-            carried = self.gather(&mut gathered, in_flight.load(Ordering::Relaxed) > 0).await;
-            self.submit(gathered, permit, in_flight.clone()).await;
+            carried = self.gather(&mut gathered, &in_flight).await;
+            self.submit(gathered, permit, in_flight.subscribe()).await;
         }
     }
 
-    /// Adds what waits, and, if `patient`, what comes within the linger time. Answers what did not fit.
-    async fn gather(&mut self, gathered: &mut Gathered, patient: bool) -> Option<Waiting> {
-        let mut over = self.net.env.sleep(self.linger);
+    /// Adds what waits, and what comes while entries are in flight, within the linger time. Answers what did not fit.
+    async fn gather(&mut self, gathered: &mut Gathered, in_flight: &watch::Sender<()>) -> Option<Waiting> {
+        let answered = pin!(in_flight.closed());
+        let mut over = select(answered, self.net.env.sleep(self.linger));
         loop {
             let next = match self.queue.try_recv() {
                 Ok(next) => next,
-                Err(_) if !patient => return None,
-                Err(_) => match select(Box::pin(self.queue.recv()), &mut over).await {
+                Err(_) => match select(pin!(self.queue.recv()), &mut over).await {
                     Either::Left((Some(next), _)) => next,
                     Either::Left((None, _)) | Either::Right(_) => return None,
                 },
@@ -145,7 +140,7 @@ impl<R: AsyncRuntime> Batcher<R> {
         entry_time(reached, self.net.state.published().time)
     }
 
-    async fn submit(&self, gathered: Gathered, permit: OwnedSemaphorePermit, in_flight: Arc<AtomicUsize>) {
+    async fn submit(&self, gathered: Gathered, permit: OwnedSemaphorePermit, in_flight: watch::Receiver<()>) {
         let split = gathered.waiting.into_iter().map(|one| ((one.proposal.commands.len(), one.reply), one.proposal));
         let (waiting, proposals): (Vec<_>, Vec<_>) = split.unzip();
         let data = Data(Bytes::from(Entry { time: self.time(), proposals }.encode()));
@@ -154,7 +149,6 @@ impl<R: AsyncRuntime> Batcher<R> {
             let fault = Fault::new(Class::Retry, "PV-REPLICA-STOPPED", format!("the replica has stopped: {stopped}"));
             return respond(waiting, Err(fault));
         }
-        in_flight.fetch_add(1, Ordering::Relaxed);
         self.net.env.spawn(Box::pin(async move {
             let outcomes = match answer.await {
                 Ok(Ok(applied)) => Ok(applied.data),
@@ -162,8 +156,7 @@ impl<R: AsyncRuntime> Batcher<R> {
                 Ok(Err(error)) => Err(unknown(error)),
                 Err(_) => Err(unknown("the replica has stopped")),
             };
-            in_flight.fetch_sub(1, Ordering::Relaxed);
-            drop(permit);
+            drop((permit, in_flight));
             respond(waiting, outcomes);
         }));
     }

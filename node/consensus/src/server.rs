@@ -67,7 +67,8 @@ impl<R: AsyncRuntime> Server<R> {
             }
         };
         let wall_millis = self.net.env.wall().0;
-        Ok(Bytes::from(stored(&Answer { answered: Some(answered), wall_millis })))
+        let has_readers = matches!(answered, Answered::Appended(_)) && self.net.state.was_awaited();
+        Ok(Bytes::from(stored(&Answer { answered: Some(answered), wall_millis, has_readers })))
     }
 
     async fn answer(self: Arc<Self>, envelope: Envelope) -> Result<Answered, Fault> {

@@ -93,6 +93,8 @@ struct Gate {
 struct Waiters {
     by_index: BTreeMap<(u64, u64), oneshot::Sender<()>>,
     next: u64,
+    /// One has come since this was last asked.
+    came: bool,
 }
 
 /// The state of one replica.
@@ -247,9 +249,15 @@ impl State {
         let (wake, woken) = oneshot::channel();
         waiters.by_index.retain(|_, waiter| !waiter.is_canceled());
         waiters.next += 1;
+        waiters.came = true;
         let key = (index.0, waiters.next);
         waiters.by_index.insert(key, wake);
         Some(woken)
+    }
+
+    /// Whether somebody had to wait for an entry since the last call.
+    pub(crate) fn was_awaited(&self) -> bool {
+        std::mem::take(&mut guard(&self.waiters).came)
     }
 
     fn publish(&self, next: Published) {
