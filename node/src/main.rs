@@ -165,7 +165,11 @@ fn start(arguments: &Arguments, repeats: log::Repeats) -> anyhow::Result<()> {
     if !arguments.may_stop {
         threads::check()?;
     }
-    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().thread_name("pacsvault").build()?;
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(threads::workers())
+        .enable_all()
+        .thread_name("pacsvault")
+        .build()?;
     if arguments.may_stop {
         return runtime.block_on(may_stop::ask(&config, arguments.wait));
     }

@@ -1,4 +1,4 @@
-//! Threads: whether this process may have as many as it needs to start.
+//! Threads: how many serve sockets, and whether this process may have as many as it needs to start.
 //!
 //! Libraries that get none end the process, some of them without a word of the reason.
 
@@ -12,6 +12,12 @@ use anyhow::Context;
 
 /// Beside one for each processor: those of the stores, which open many files at once, and of the volumes.
 const BESIDES: usize = 32;
+
+/// Threads that serve sockets: one for two processors. Disks, checksums and the catalog have threads of their own, and each idle worker
+/// is woken in vain for most messages.
+pub fn workers() -> usize {
+    thread::available_parallelism().map_or(1, NonZero::get).div_ceil(2)
+}
 
 /// Tries it.
 ///
