@@ -118,7 +118,8 @@ impl Script {
         Ok(match request {
             Request::Layout(_) => Reply::Layout(self.layout.clone()),
             Request::PutShard(put) => {
-                let durable = DurableShard { id: put.header.id, volume: put.volume, digest: put.header.digest };
+                let durable =
+                    DurableShard { id: put.header.id, volume: put.volume, digest: put.header.digest, epoch: 0 };
                 self.shards.lock().expect("no panic").insert(put.header.id, (put.header, put.data));
                 Reply::PutShard(durable)
             }

@@ -11,12 +11,13 @@ use futures::{
 };
 use pacsvault_coordinator::{Coordinator, GetQuery, Options, ReceiptSigner};
 use pacsvault_model::{
-    catalog::SealedInstance,
+    catalog::{Command, SealedInstance},
     ids::{LogIndex, VersionNumber},
 };
 use pacsvault_ports::{
+    BoxFuture,
     env::SharedEnv,
-    peer::{Class, Fault, Freshness, List, Principal, Scope},
+    peer::{Class, Fault, Freshness, List, Peer, Principal, Reply, Request, Scope, Target},
 };
 
 use crate::{
@@ -43,6 +44,24 @@ mod put;
 const PATIENCE: Duration = Duration::from_secs(6);
 /// Share of impatient clients, in 1,000.
 const IMPATIENT_PER_MILLE: u64 = 350;
+
+/// Share of clients that stage their seals at any distance, in 1,000.
+const STAGING_PER_MILLE: u64 = 750;
+/// Share of clients that leave their staged seals to the leader, in 1,000.
+const UNSETTLING_PER_MILLE: u64 = 300;
+
+/// Loses each word that would settle a staged seal, as the death of a client at that moment does.
+struct NeverSettles(Arc<dyn Peer>);
+
+impl Peer for NeverSettles {
+    fn call(&self, target: &Target, request: Request, deadline: Duration) -> BoxFuture<'static, Result<Reply, Fault>> {
+        if matches!(&request, Request::Propose(proposal) if proposal.iter().any(|one| matches!(one, Command::Settle(_))))
+        {
+            return Box::pin(async { Err(Fault::new(Class::Reject, "PV-DENIED", "this client settles nothing")) });
+        }
+        self.0.call(target, request, deadline)
+    }
+}
 
 /// Signs nothing: trust is tested elsewhere.
 struct NoSignature;
@@ -113,7 +132,10 @@ impl Client {
         self.life = cluster.sim.begin_life(format!("client-{}", self.session), self.skew);
         let env: SharedEnv = Arc::new(SimEnv::new(cluster.sim.clone(), self.life, WorkSpeed::new(HEALTHY_MICROS)));
         self.env = Some(env.clone());
-        let peer = cluster.net.peer(self.host, self.life, self.principal());
+        let mut peer: Arc<dyn Peer> = cluster.net.peer(self.host, self.life, self.principal());
+        if !cluster.scenario.is_calm() && self.rng.chance(UNSETTLING_PER_MILLE) {
+            peer = Arc::new(NeverSettles(peer));
+        }
         let first = self.rng.index(cluster.count());
         let seeds = (0..cluster.count()).map(|at| cluster.target((at + first) % cluster.count())).collect();
         let mut options = Options::new(self.principal(), seeds);
@@ -123,6 +145,9 @@ impl Client {
         options.shard_deadline = Duration::from_secs(1);
         options.catalog_deadline = Duration::from_secs(2);
         options.operation_deadline = self.patience;
+        if self.rng.chance(STAGING_PER_MILLE) {
+            options.stage_beyond = Duration::ZERO;
+        }
         options.keys = keys();
         self.coordinator = Some(Coordinator::new(options, env, peer, Arc::new(NoSignature)));
     }

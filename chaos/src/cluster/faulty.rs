@@ -336,11 +336,13 @@ impl Peer for LyingPeer {
         match (self.bug, request) {
             (Some(PlantedBug::RelocationsUnwritten), Request::PutShard(put)) if put.repair => {
                 // PLANTED BUG: nothing is written.
-                let durable = DurableShard { id: put.header.id, volume: put.volume, digest: put.header.digest };
+                let durable =
+                    DurableShard { id: put.header.id, volume: put.volume, digest: put.header.digest, epoch: 0 };
                 Box::pin(std::future::ready(Ok(Reply::PutShard(durable))))
             }
             (Some(PlantedBug::RepairIgnoresRoot), Request::PutShard(mut put)) if put.repair => {
-                let durable = DurableShard { id: put.header.id, volume: put.volume, digest: put.header.digest };
+                let durable =
+                    DurableShard { id: put.header.id, volume: put.volume, digest: put.header.digest, epoch: 0 };
                 // PLANTED BUG: what was made is not what was lost.
                 self.forge(&mut put);
                 let call = self.inner.call(target, Request::PutShard(put), deadline);

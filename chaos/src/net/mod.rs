@@ -252,7 +252,8 @@ impl Net {
     fn misbehaves(&self, request: &Request) -> Option<Reply> {
         match (self.state().bug, request) {
             (Some(PlantedBug::NodeAcksUnwritten), Request::PutShard(put)) if self.sim.random(|rng| rng.chance(100)) => {
-                let durable = DurableShard { id: put.header.id, volume: put.volume, digest: put.header.digest };
+                let durable =
+                    DurableShard { id: put.header.id, volume: put.volume, digest: put.header.digest, epoch: 0 };
                 Some(Reply::PutShard(durable))
             }
             (Some(PlantedBug::ReadIndexUnconfirmed), Request::ReadIndex) => Some(Reply::ReadIndex(LogIndex(0))),

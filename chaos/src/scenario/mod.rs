@@ -283,6 +283,10 @@ impl Scenario {
             muted: BTreeSet::new(),
             skipped: BTreeSet::new(),
         };
+        // As scanners write: most keys are new, and only seals of new keys are staged.
+        if SimRng::new(splitmix(seed ^ 0x57a6_ed00)).chance(250) {
+            scenario.keys *= 5;
+        }
         let topology = scenario.topology();
         scenario.profile = profiles::draw_profile(rng, scenario.profile, &topology);
         let rng = &mut SimRng::new(splitmix(seed ^ 0x0e4c_0de5));

@@ -205,6 +205,7 @@ pub async fn run(context: &Context, args: Put) -> Result<(), Failure> {
         bar.suspend(|| tell(context, &path, &fate, &mut summary));
     }
     bar.finish_and_clear();
+    client.coordinator().flush().await;
     conclude(context, &summary, began.elapsed().as_secs_f64())
 }
 

@@ -348,7 +348,13 @@ fn patience(options: &Options, request: &Request) -> Option<Duration> {
         Request::List(_) | Request::Find(_) | Request::Locate(_) => Some(options.change_patience),
         Request::Propose(proposal) => {
             let named = |command: &EncodedCommand| {
-                matches!(command.command(), Command::Seal(_) | Command::Delete { version: Some(_), .. })
+                matches!(
+                    command.command(),
+                    Command::Seal(_)
+                        | Command::Stage(_)
+                        | Command::Settle(_)
+                        | Command::Delete { version: Some(_), .. }
+                )
             };
             proposal.commands.iter().all(named).then_some(options.change_patience)
         }

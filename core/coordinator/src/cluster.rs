@@ -11,6 +11,7 @@ use crate::{
     Options,
     memory::{Memory, ReadHold},
     own::OwnWrites,
+    staged::Holders,
     suspects::Suspects,
 };
 use pacsvault_model::{
@@ -38,6 +39,7 @@ pub struct Known {
     refreshing: bool,
     own: OwnWrites,
     pub suspects: Suspects,
+    pub holders: Holders,
     latencies: BTreeMap<NodeId, Vec<Duration>>,
     /// Who answered last.
     pub preferred: Option<Target>,
@@ -64,13 +66,15 @@ pub struct Cluster {
     pub env: SharedEnv,
     pub peer: Arc<dyn Peer>,
     pub memory: Memory,
+    /// Has a receiver for each confirmation of a staged seal that is under way.
+    pub confirming: tokio::sync::watch::Sender<()>,
     known: Mutex<Known>,
 }
 
 impl Cluster {
     pub fn new(options: Options, env: SharedEnv, peer: Arc<dyn Peer>) -> Self {
         let memory = Memory::new(options.stripe_memory_bytes, options.memory_patience);
-        Self { options, env, peer, memory, known: Mutex::default() }
+        Self { options, env, peer, memory, confirming: tokio::sync::watch::Sender::new(()), known: Mutex::default() }
     }
 
     /// Waits for memory to read `bytes`. Only for callers that hold none.

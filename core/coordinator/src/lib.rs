@@ -6,7 +6,7 @@
 //! against the root in the catalog, decode around what is missing, decrypt.
 //!
 //! **Invariants.**
-//! - A write is reported as stored only after `apply(Seal)` accepted it; until then it is invisible.
+//! - A write is reported as stored only when its shards are durable and `apply` has accepted its seal; until then it is invisible.
 //! - What a receipt claims was decided by `apply`, never by this crate; one fetched later claims no more than holds then.
 //! - Memory is bounded: [`Options::stripe_memory_bytes`] for all transfers together; no client that pauses keeps it from
 //!   others.
@@ -30,7 +30,9 @@ mod own;
 mod put;
 pub mod repeat;
 mod rewrap;
+mod router;
 mod shards;
+mod staged;
 mod stripe;
 mod suspects;
 mod verify;
@@ -60,6 +62,7 @@ pub use copy::{Pace, Recoded, at_once};
 pub use get::Download;
 pub use put::Upload;
 pub use rewrap::follow_rotation;
+pub use router::Router;
 pub use verify::{ShardCheck, ShardFinding};
 
 /// Signs receipts with the coordinator's certificate key.
@@ -101,6 +104,9 @@ pub struct Options {
     pub operation_deadline: Duration,
     /// Once the contract is met, how long to wait for the shards still on their way.
     pub straggler_grace: Duration,
+    /// With a holder so much farther away than the nearest one, seal and shards travel together. That saves a round trip, and costs
+    /// a second entry in the log. Zero: always.
+    pub stage_beyond: Duration,
     /// A read that has waited this long for a shard asks for another one too.
     pub hedge_after: Duration,
     /// A cached layout older than this is refreshed.
@@ -127,6 +133,7 @@ impl Options {
             change_patience: Duration::from_secs(1),
             operation_deadline: Duration::from_secs(30),
             straggler_grace: Duration::from_millis(25),
+            stage_beyond: Duration::from_millis(10),
             hedge_after: Duration::from_millis(150),
             layout_age_max: Duration::from_secs(2),
             background: false,
@@ -492,6 +499,7 @@ fn rejected(rejection: &Rejection) -> Fault {
         Rejection::TooWeak { .. } => (Class::Retry, "PV-TOO-WEAK"),
         Rejection::WindowClosed { .. } => (Class::Reject, "PV-WINDOW-CLOSED"),
         Rejection::ClockAhead { .. } => (Class::Reject, "PV-CLOCK"),
+        Rejection::Unsettled => (Class::Retry, "PV-UNAVAILABLE"),
         Rejection::NotFound(_) => (Class::NotFound, "PV-NOT-FOUND"),
         _ => (Class::Reject, "PV-REJECTED"),
     };

@@ -32,7 +32,7 @@ use crate::{
     ask::in_doubt,
     memory::{Step, Ticket, WriteHold, room_for},
     rejected,
-    stripe::{self, Demand, Prepared},
+    stripe::{self, Demand, Prepared, Written},
 };
 
 /// Stripes of one upload that may be on their way at once: one is encoded while the one before it is made durable.
@@ -47,7 +47,7 @@ const STRIPE_WITHIN: Duration = Duration::from_secs(60);
 /// The cluster's time follows the clocks of its machines within so long: ten heartbeats.
 const CLOCKS_FOLLOW: Duration = Duration::from_secs(2);
 
-type Persisted = Result<StripeSeal, Fault>;
+type Persisted = Result<Written, Fault>;
 
 /// A begun stripe.
 #[derive(Default)]
@@ -96,6 +96,8 @@ pub struct Upload {
     parked: Option<Ticket<Filling>>,
     next_stripe: u32,
     in_flight: VecDeque<oneshot::Receiver<Persisted>>,
+    /// Where the newest stripe is going.
+    placed: Option<oneshot::Receiver<StripeSeal>>,
     sealed_stripes: Vec<StripeSeal>,
 }
 
@@ -114,6 +116,7 @@ impl Upload {
             parked: None,
             next_stripe: 0,
             in_flight: VecDeque::new(),
+            placed: None,
             sealed_stripes: Vec::new(),
         }
     }
@@ -242,10 +245,20 @@ impl Upload {
     ///
     /// # Errors
     /// `Unknown`: it may have been stored; writing the same content again is safe. All others: nothing is visible.
-    pub async fn finish(self) -> Result<Stored, Fault> {
-        let coordinator = self.coordinator.clone();
-        let (seal, layout) = self.complete().await?;
-        coordinator.seal(seal, &layout).await
+    pub async fn finish(mut self) -> Result<Stored, Fault> {
+        self.end().await?;
+        if self.next_stripe == 1
+            && let Some(placed) = self.placed.take()
+            && let Ok(stripe) = placed.await
+            && let layout = self.coordinator.cluster.layout().await?
+            && let Some(expected) = self.coordinator.cluster.worth_staging(&layout, stripe)
+            && let Some(only) = self.in_flight.pop_front()
+        {
+            let seal = self.seal_of(vec![expected.stripe.clone()], &layout).await?;
+            return self.coordinator.stage(seal, &layout, expected, written(only)).await;
+        }
+        let (seal, layout) = self.durable().await?;
+        self.coordinator.seal(seal, &layout).await
     }
 
     /// Ends the content and waits for every stripe: all is durable as [`Upload::finish`] demands it, and nothing of it
@@ -254,6 +267,12 @@ impl Upload {
     /// # Errors
     /// Nothing is visible.
     pub(crate) async fn complete(mut self) -> Result<(Seal, Arc<Layout>), Fault> {
+        self.end().await?;
+        self.durable().await
+    }
+
+    /// Sends the last stripe, and checks what the writer has declared.
+    async fn end(&mut self) -> Result<(), Fault> {
         self.resume()?;
         if let Some(declared) = self.header.declared_size_bytes
             && self.size_bytes != declared
@@ -272,9 +291,6 @@ impl Upload {
             }
             self.send_stripe(rest, true).await?;
         }
-        while !self.in_flight.is_empty() {
-            self.await_oldest().await?;
-        }
         let digest = Digest(*self.hasher.finalize().as_bytes());
         if let Some(declared) = self.header.declared_digest
             && declared != digest
@@ -282,14 +298,26 @@ impl Upload {
             let text = format!("the content has BLAKE3 {digest}, but {declared} was declared; nothing was stored");
             return Err(Fault::new(Class::Reject, "PV-DIGEST-MISMATCH", text));
         }
+        Ok(())
+    }
+
+    /// Waits for every stripe.
+    async fn durable(&mut self) -> Result<(Seal, Arc<Layout>), Fault> {
+        while !self.in_flight.is_empty() {
+            self.await_oldest().await?;
+        }
+        let (stripes, layout) = (std::mem::take(&mut self.sealed_stripes), self.coordinator.cluster.layout().await?);
+        Ok((self.seal_of(stripes, &layout).await?, layout))
+    }
+
+    async fn seal_of(&mut self, stripes: Vec<StripeSeal>, layout: &Layout) -> Result<Seal, Fault> {
         let Plan { profile, form, .. } = self.plan().await?;
         let (key, size_bytes) = match &form {
             Form::Content(writing) => (writing.catalog_key().clone(), self.size_bytes),
             Form::Stored(old, _) => (old.seal.key.clone(), old.seal.size_bytes),
         };
-        let layout = self.coordinator.cluster.layout().await?;
-        let (content_id, encryption) = self.described.expect("the last stripe was sent");
-        let seal = Seal {
+        let (content_id, encryption) = self.described.take().expect("the last stripe was sent");
+        Ok(Seal {
             instance: self.instance,
             key,
             size_bytes,
@@ -298,13 +326,12 @@ impl Upload {
             profile_version: profile.version,
             code: profile.code,
             layout: layout.version,
-            stripes: self.sealed_stripes,
-            media_type: self.header.media_type,
+            stripes,
+            media_type: self.header.media_type.clone(),
             encryption,
             strict: self.header.strict,
             coordinator: self.coordinator.signer.name(),
-        };
-        Ok((seal, layout))
+        })
     }
 
     async fn plan(&mut self) -> Result<Plan, Fault> {
@@ -374,10 +401,12 @@ impl Upload {
         });
         let prepared = self.prepare(coder, stripe, (form, whole), content).await?;
         let (done, persisted) = oneshot::channel();
+        let (tell, placed) = oneshot::channel();
+        self.placed = Some(placed);
         let cluster = self.coordinator.cluster.clone();
         let strict = self.header.strict;
         self.coordinator.cluster.env.spawn(Box::pin(Trail::current().follow(async move {
-            let result = stripe::persist(&cluster, prepared, &Demand { profile: &profile, strict }, &hold).await;
+            let result = stripe::persist(&cluster, prepared, &Demand { profile: &profile, strict }, &hold, tell).await;
             drop(hold);
             // An abandoned upload leaves orphans, which the sweeper collects.
             let _ = done.send(result);
@@ -419,11 +448,15 @@ impl Upload {
 
     async fn await_oldest(&mut self) -> Result<(), Fault> {
         let Some(oldest) = self.in_flight.pop_front() else { return Ok(()) };
-        let stopping = |_| Fault::new(Class::Retry, "PV-STOPPING", "this process is stopping; write again elsewhere");
-        let stripe = oldest.await.map_err(stopping)??;
-        self.sealed_stripes.push(stripe);
+        self.sealed_stripes.push(written(oldest).await?.stripe);
         Ok(())
     }
+}
+
+async fn written(stripe: oneshot::Receiver<Persisted>) -> Persisted {
+    stripe
+        .await
+        .map_err(|_| Fault::new(Class::Retry, "PV-STOPPING", "this process is stopping; write again elsewhere"))?
 }
 
 /// A stripe as it goes to the volumes, not yet coded.
@@ -500,7 +533,7 @@ fn keeps_floor(sealed: &SealedInstance, layout: &Layout) -> bool {
 }
 
 impl Coordinator {
-    async fn seal(&self, seal: Seal, layout: &Layout) -> Result<Stored, Fault> {
+    pub(crate) async fn seal(&self, seal: Seal, layout: &Layout) -> Result<Stored, Fault> {
         let strict = seal.strict;
         match self.propose_seal(seal).await? {
             Some(Outcome::Sealed { sealed, .. }) if sealed.deleted.is_some() => {
@@ -523,12 +556,7 @@ impl Coordinator {
                 if !first {
                     pacsvault_model::sometimes!("recovery: write answered with an earlier record");
                 }
-                self.cluster.wrote(&sealed.seal.key, sealed.index);
-                // It is stored, whether or not that can be proven.
-                let details = self.details(&sealed).map_err(|fault| in_doubt(&fault))?;
-                let sealed = SealedInstance { details: Some(details), ..*sealed };
-                let (receipt, signed) = self.sign(&sealed, layout).map_err(|fault| in_doubt(&fault))?;
-                Ok(Stored { sealed, receipt, signed, first })
+                self.acknowledge(*sealed, first, layout)
             }
             Some(Outcome::Rejected(rejection)) => {
                 // The catalog knows better than the cached layout: see it before the next try.
@@ -537,6 +565,16 @@ impl Coordinator {
             }
             _ => Err(in_doubt(&Fault::new(Class::Bug, "PV-BUG", "a seal answered something else"))),
         }
+    }
+
+    /// The receipt of a write whose shards are durable, and whose seal the log has accepted.
+    pub(crate) fn acknowledge(&self, sealed: SealedInstance, first: bool, layout: &Layout) -> Result<Stored, Fault> {
+        self.cluster.wrote(&sealed.seal.key, sealed.index);
+        // It is stored, whether or not that can be proven.
+        let details = self.details(&sealed).map_err(|fault| in_doubt(&fault))?;
+        let sealed = SealedInstance { details: Some(details), ..sealed };
+        let (receipt, signed) = self.sign(&sealed, layout).map_err(|fault| in_doubt(&fault))?;
+        Ok(Stored { sealed, receipt, signed, first })
     }
 
     /// What the catalog says to `seal`. An attempt from the future is proposed again for a while: when all clocks were set, or

@@ -68,9 +68,18 @@ pub struct Demand<'a> {
     pub strict: bool,
 }
 
+/// A stripe on its volumes.
+#[derive(PartialEq, Eq)]
+pub struct Written {
+    pub stripe: StripeSeal,
+    /// In which [`DurableShard::epoch`] each shard became durable; 0 where it did not.
+    pub epochs: Vec<u64>,
+}
+
 struct Sending {
     homes: Vec<VolumeId>,
     durable: Vec<bool>,
+    epochs: Vec<u64>,
     /// Why volumes refused: the first few different reasons, for the writer.
     reasons: Vec<String>,
 }
@@ -106,12 +115,14 @@ impl Sending {
 }
 
 /// Sends all shards and returns once the persisted set meets the demand. Calls still under way then keep `memory`.
+/// `placed` is told at once what the stripe is if all goes well.
 pub async fn persist(
     cluster: &Arc<Cluster>,
     prepared: Prepared,
     demand: &Demand<'_>,
     memory: &Arc<WriteHold>,
-) -> Result<StripeSeal, Fault> {
+    placed: oneshot::Sender<StripeSeal>,
+) -> Result<Written, Fault> {
     let profile = demand.profile;
     let id = prepared.shards[0].0.id;
     let mut layout = cluster.layout().await?;
@@ -153,7 +164,10 @@ pub async fn persist(
             })?
         }
     };
-    let mut sending = Sending { durable: vec![false; homes.len()], homes, reasons: Vec::new() };
+    let mut sending =
+        Sending { durable: vec![false; homes.len()], epochs: vec![0; homes.len()], homes, reasons: Vec::new() };
+    // Most writes do not ask.
+    let _ = placed.send(StripeSeal { persisted: u32::MAX >> (32 - sending.homes.len()), ..sending.seal(&prepared) });
     let mut wanted = sending.missing();
     for round in 0..ROUNDS_MAX {
         let calls = wanted.iter().map(|shard| call(cluster, &layout, &prepared, &sending, *shard, memory)).collect();
@@ -177,7 +191,7 @@ pub async fn persist(
         }
     }
     judge(&sending, demand, &layout)?;
-    Ok(sending.seal(&prepared))
+    Ok(Written { stripe: sending.seal(&prepared), epochs: sending.epochs })
 }
 
 /// Refuses a strict write before anything of it was sent.
@@ -269,7 +283,7 @@ async fn collect(
         };
         let Some((index, volume, answer)) = next else { break };
         match answer {
-            Ok(Ok(_)) => sending.durable[index] = true,
+            Ok(Ok(durable)) => (sending.durable[index], sending.epochs[index]) = (true, durable.epoch),
             Ok(Err(fault)) => {
                 sending.note(&fault);
                 failures.push(volume);
@@ -294,10 +308,11 @@ async fn put_shard(
     let node = layout
         .node_of(volume)
         .ok_or_else(|| Fault::new(Class::Bug, "PV-BUG", format!("volume {volume} has no node in the layout")))?;
-    let expected = DurableShard { id: header.id, volume, digest: header.digest };
+    let (expected, began) = ((header.id, volume, header.digest), cluster.env.now().0);
     let put = Box::new(PutShard { volume, header, data, repair: false });
     let durable = cluster.peer.ask(&target_of(node), put, cluster.options.shard_deadline).await?;
-    if durable == expected {
+    if (durable.id, durable.volume, durable.digest) == expected {
+        cluster.known().holders.answered(node.id, &durable, cluster.env.now().0.saturating_sub(began));
         return Ok(durable);
     }
     Err(Fault::new(Class::Corrupt, "PV-WRONG-SHARD", format!("{} confirmed another shard", node.name)))

@@ -10,7 +10,10 @@ use std::{
 
 use pacsvault_coordinator::{Coordinator, Options, PutHeader, Stored, repeat::repeated};
 use pacsvault_model::{
-    catalog::{Outcome, Rejection},
+    catalog::{
+        Command, Outcome, Rejection,
+        staged::{Settle, Verdict},
+    },
     ids::{LayoutVersion, LogIndex, NodeId, SiteName, VersionNumber},
     layout::{Layout, NodeState},
     origin::Principal,
@@ -241,4 +244,27 @@ async fn a_write_is_sealed_through_another_node_while_the_first_is_silent() {
     world.kept().script.push_back(Lie::Outcome(Outcome::Rejected(too_weak)));
     let unknown = put(&other, 4).await.expect_err("in doubt");
     assert_eq!((unknown.class, unknown.code), (Class::Unknown, "PV-UNKNOWN-OUTCOME"), "{unknown}");
+}
+
+#[tokio::test]
+async fn a_stage_acknowledges_only_what_became_durable_as_it_says_in_the_epochs_known_before() {
+    let world = World::new(4, 2);
+    let coordinator = world.coordinator(|options| options.stage_beyond = Duration::ZERO);
+    let proposed = async |number| {
+        let is_stored = put(&coordinator, number).await.is_ok();
+        coordinator.flush().await;
+        let name = |command| match command {
+            Command::Stage(_) => "stage",
+            Command::Settle(Settle { verdict: Verdict::Abort, .. }) => "abort",
+            Command::Settle(_) => "confirm",
+            _ => "seal",
+        };
+        (world.kept().proposed.drain(..).map(name).collect::<Vec<_>>(), is_stored)
+    };
+    assert_eq!(proposed(1).await, (vec!["seal"], true), "no epoch is known");
+    assert_eq!(proposed(2).await, (vec!["stage", "confirm"], true));
+    world.kept().epoch += 1;
+    assert_eq!(proposed(3).await, (vec!["stage", "seal"], true), "the leader may have aborted it");
+    world.kept().full.extend(1..=NODES);
+    assert_eq!(proposed(4).await, (vec!["stage", "abort"], false));
 }

@@ -139,4 +139,7 @@ pub struct DurableShard {
     pub volume: VolumeId,
     /// BLAKE3 of its bytes, as recorded.
     pub digest: Digest,
+    /// That of the volume, read when the shard was durable. It changes at each opening, and before the volume tells a verifier that
+    /// a shard is missing. It is never the same again. Staged seals rely on it ([`crate::catalog::staged`]).
+    pub epoch: u64,
 }

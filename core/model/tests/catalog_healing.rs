@@ -9,7 +9,9 @@ use catalog_support::{
     ALL, NODES, Replica, START, deleted_at, encryption, entry, instance, join, key, profile, seal, spare, stripe,
     volume,
 };
-use pacsvault_model::catalog::command::{Command, DrainTarget, JoinNode, Outcome, Rejection, Relocate, Replace};
+use pacsvault_model::catalog::command::{
+    COMMANDS_VERSION, Command, DrainTarget, JoinNode, Outcome, Rejection, Relocate, Replace,
+};
 use pacsvault_model::catalog::query::{
     Scope, by_instance, deleted_instances, group_stripes, groups, list, lookup, missing_shards, quarantined,
     quarantined_stripe, stripe_state, stripes_on, study_profile, study_profiles, volume_sums,
@@ -141,20 +143,18 @@ fn a_version_is_in_force_once_every_member_understands_it_and_stops_who_does_not
         "no way back"
     );
     replica.one(START, set_node(1, NodeState::Removed));
+    let version = COMMANDS_VERSION + 1;
     for node in 1..NODES {
-        let behind = replica.refused(START, Command::Activate { version: 2 });
+        let behind = replica.refused(START, Command::Activate { version });
         assert!(behind.to_string().contains(&format!("node {} (node-{node}) understands version 1", node + 1)));
-        replica.one(START, Command::JoinNode(JoinNode { version: 2, ..join(node) }));
+        replica.one(START, Command::JoinNode(JoinNode { version, ..join(node) }));
     }
     // The removed one is not waited for. This build does not know that version, whatever its neighbours claim.
-    let stopped = replica.try_apply(&[entry(START, vec![Command::Activate { version: 2 }])]);
-    assert_eq!(stopped, Err(Error::Version { version: 2 }));
+    let stopped = replica.try_apply(&[entry(START, vec![Command::Activate { version }])]);
+    assert_eq!(stopped, Err(Error::Version { version }));
     let mut empty = Replica::new();
     empty.one(START, catalog_support::init());
-    assert!(
-        matches!(empty.refused(START, Command::Activate { version: 2 }), Rejection::NotAllowed(_)),
-        "nobody is there"
-    );
+    assert!(matches!(empty.refused(START, Command::Activate { version }), Rejection::NotAllowed(_)), "nobody is there");
 }
 
 #[test]

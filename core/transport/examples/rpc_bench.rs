@@ -33,7 +33,7 @@ impl Service for Null {
         let reply = match request {
             Request::PutShard(put) => {
                 let PutShard { volume, header, .. } = *put;
-                Ok(Reply::PutShard(DurableShard { id: header.id, volume, digest: header.digest }))
+                Ok(Reply::PutShard(DurableShard { id: header.id, volume, digest: header.digest, epoch: 0 }))
             }
             Request::GetShard(_) => Ok(Reply::GetShard(Box::new(self.shard.clone()))),
             _ => Err(Fault::new(Class::Reject, "PV-NO-METHOD", "not in this benchmark")),

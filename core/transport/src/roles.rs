@@ -141,11 +141,11 @@ fn check_operator(name: &str, command: &Command) -> Result<(), Fault> {
 /// Refuses what the gateway `name` may not propose.
 fn check_gateway(name: &str, command: &Command) -> Result<(), Fault> {
     match command {
-        Command::Delete { .. } => Ok(()),
-        Command::Seal(seal) if seal.coordinator != name => {
+        Command::Delete { .. } | Command::Settle(_) => Ok(()),
+        Command::Seal(seal) | Command::Stage(seal) if seal.coordinator != name => {
             Err(denied(format!("gateway {name} may not seal in the name of {:?}", seal.coordinator)))
         }
-        Command::Seal(_) => Ok(()),
+        Command::Seal(_) | Command::Stage(_) => Ok(()),
         // Refused until someone decides otherwise, also what a later version adds.
         _ => Err(denied(format!(
             "gateway {name} may seal and delete only; for other changes a certificate of role operator is needed"

@@ -140,7 +140,8 @@ impl Cluster {
         Ok(match request {
             Request::Layout(_) => Reply::Layout(self.layout.clone()),
             Request::PutShard(put) => {
-                let durable = DurableShard { id: put.header.id, volume: put.volume, digest: put.header.digest };
+                let durable =
+                    DurableShard { id: put.header.id, volume: put.volume, digest: put.header.digest, epoch: 0 };
                 self.kept().shards.insert((put.volume, put.header.id), (put.header, put.data));
                 Reply::PutShard(durable)
             }

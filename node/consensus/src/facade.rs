@@ -21,7 +21,7 @@ use openraft::{
     errors::{InitializeError, LinearizableReadError, RaftError},
 };
 use pacsvault_model::{
-    catalog::{Command, Outcome, Rejection, View},
+    catalog::{Command, Outcome, Rejection, View, staged::Staged},
     ids::{LogIndex, NodeId, NodeName, Term, WallMillis},
     layout::Layout,
     limits::COMMANDS_PER_ENTRY_MAX,
@@ -603,6 +603,10 @@ impl<R: AsyncRuntime> Replica for Consensus<R> {
 
     fn view(&self) -> Arc<dyn View> {
         self.inner.state.view()
+    }
+
+    fn staged(&self) -> Staged {
+        self.inner.state.published().staged
     }
 
     fn catalog_time(&self) -> WallMillis {

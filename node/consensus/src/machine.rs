@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use pacsvault_model::{
-    catalog::{Error, Machine, Outcome, Overlay},
+    catalog::{Error, Machine, Outcome, Overlay, staged::Staged},
     ids::{Digest, LogIndex, Term, WallMillis},
     layout::Layout,
     wire::Entry,
@@ -54,6 +54,10 @@ impl Catalog {
 
     pub(crate) fn layout(&self) -> Option<Arc<Layout>> {
         self.machine.layout()
+    }
+
+    pub(crate) fn staged(&self) -> Staged {
+        self.machine.staged()
     }
 
     pub(crate) fn time(&self) -> WallMillis {

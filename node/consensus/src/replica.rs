@@ -8,7 +8,7 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use pacsvault_model::{
-    catalog::{Command, Outcome, View},
+    catalog::{Command, Outcome, View, staged::Staged},
     ids::{Digest, LogIndex, NodeId, NodeName, Term, WallMillis},
     layout::Layout,
     origin::Origin,
@@ -152,6 +152,9 @@ pub trait Replica: Send + Sync + 'static {
     /// The catalog as applied here, for `pacsvault_model::catalog::query`. Reads block, mostly on memory; two reads may
     /// see two positions.
     fn view(&self) -> Arc<dyn View>;
+
+    /// Seals that are staged, as applied here. One that is confirmed is in the view before it is gone from these.
+    fn staged(&self) -> Staged;
 
     /// The catalog's time as applied here.
     fn catalog_time(&self) -> WallMillis;

@@ -28,7 +28,7 @@ use openraft::{
     storage::{EntryResponder, RaftStateMachine},
 };
 use pacsvault_model::{
-    catalog::{Outcome, View},
+    catalog::{Outcome, View, staged::Staged},
     ids::{Digest, LogIndex, Term, WallMillis},
     layout::Layout,
 };
@@ -77,6 +77,7 @@ pub(crate) struct Published {
     pub(crate) applied: LogIndex,
     pub(crate) digest: Digest,
     pub(crate) layout: Option<Arc<Layout>>,
+    pub(crate) staged: Staged,
     pub(crate) time: WallMillis,
     /// Last entry with commands: the one `digest` belongs to.
     pub(crate) digest_index: LogIndex,
@@ -159,6 +160,7 @@ impl Gate {
             applied: LogIndex(self.applied.map_or(0, |id| id.index)),
             digest,
             layout: self.catalog.layout(),
+            staged: self.catalog.staged(),
             time: self.catalog.time(),
             digest_index,
             fatal: None,

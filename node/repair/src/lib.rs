@@ -31,6 +31,7 @@ pub mod recode;
 mod reconcile;
 mod scrub;
 pub mod scrub_note;
+mod settle;
 pub mod task_queue;
 mod telemetry;
 pub mod upkeep;
@@ -127,7 +128,7 @@ impl Healer {
         let beating = self.clone().beat();
         let listening = self.clone().watch();
         let recoding = self.clone().keep_recoded();
-        futures::join!(beating, listening, recoding, self.lead());
+        futures::join!(beating, listening, recoding, self.settle(), self.clone().lead());
     }
 
     /// Carries out a task; see [`Worker::run`].

@@ -564,10 +564,10 @@ impl Job<'_> {
         }
         let node = self.layout.node_of(volume).ok_or_else(|| failed(Class::Retry, "its node is unknown"))?;
         let target = Target { address: node.address.clone(), name: Some(node.name.clone()) };
-        let expected = DurableShard { id: copy.header.id, volume, digest: copy.header.digest };
+        let expected = (copy.header.id, volume, copy.header.digest);
         let put = PutShard { volume, header: copy.header, data: copy.data, repair: true };
         let durable = self.worker.peer.ask(&target, Box::new(put), PUT_DEADLINE).await?;
-        if durable == expected {
+        if (durable.id, durable.volume, durable.digest) == expected {
             return Ok(durable);
         }
         Err(Fault::new(Class::Bug, "PV-BUG", "a volume confirmed another shard than was sent"))

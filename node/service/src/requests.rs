@@ -4,9 +4,9 @@ use std::{sync::Arc, time::Duration};
 
 use pacsvault_consensus::Replica;
 use pacsvault_model::{
-    catalog::{Outcome, query},
+    catalog::{Command, Outcome, Rejection, query},
     health::report::Heartbeat,
-    ids::{Digest, LogIndex, NodeId, NodeName, Term, VolumeId},
+    ids::{Digest, LogIndex, NodeId, NodeName, ObjectKey, Term, VolumeId},
     layout::NodeState,
     limits::LIST_ROWS_MAX,
     shard::ShardId,
@@ -16,8 +16,8 @@ use pacsvault_ports::{
     BoxFuture,
     peer::{
         Accepted, Class, Fault, Find, FindOutdated, Found, Freshness, GetShard, InitCluster, JoinVia, Joined, List,
-        Locate, Located, Lookup, NodeStatus, Principal, PutShard, Reply, Request, Service, ShardProof, SnapshotRead,
-        Target, TransferLeader, VerifyShards,
+        Locate, Located, Lookup, NodeStatus, Principal, PutShard, Reply, Request, Scope, Service, ShardProof,
+        SnapshotRead, Target, TransferLeader, VerifyShards,
     },
 };
 use pacsvault_repair::{Upkeep, damage::proof};
@@ -271,14 +271,15 @@ impl Node {
 
     async fn lookup(&self, lookup: Lookup) -> Result<Reply, Fault> {
         let replica = self.member()?;
-        let mut applied = wait(replica.as_ref(), lookup.freshness).await?;
+        let concerns = |key: &ObjectKey| *key == lookup.key;
+        let mut applied = settled(replica.as_ref(), lookup.freshness, concerns).await?;
         let find = || {
             query::lookup(replica.view().as_ref(), &lookup.key, lookup.version).map_err(|error| catalog_fault(&error))
         };
         let mut found = find()?;
         if found.is_none() && lookup.freshness != Freshness::Linearizable {
             // A replica that lags would deny what others have acknowledged: a miss is never answered from it alone.
-            applied = wait(replica.as_ref(), Freshness::Linearizable).await?;
+            applied = settled(replica.as_ref(), Freshness::Linearizable, concerns).await?;
             found = find()?;
             if found.is_some() {
                 pacsvault_model::sometimes!("recovery: lagging replica would have denied what is stored");
@@ -291,7 +292,12 @@ impl Node {
 
     async fn list(&self, list: List) -> Result<Reply, Fault> {
         let replica = self.member()?;
-        wait(replica.as_ref(), list.freshness).await?;
+        let in_scope = |key: &ObjectKey| match &list.scope {
+            Scope::Study(study) | Scope::Series(study, _) => key.study() == Some(study),
+            Scope::Buckets | Scope::Bucket { .. } => key.study().is_none(),
+            Scope::Everything | Scope::Studies => true,
+        };
+        settled(replica.as_ref(), list.freshness, |key| key.tenant == list.tenant && in_scope(key)).await?;
         let view = replica.view();
         let page = query::list(view.as_ref(), &list.tenant, &list.scope, &list.page_token, list.rows_max);
         page.map(|page| Reply::List(Box::new(page))).map_err(|error| catalog_fault(&error))
@@ -299,7 +305,8 @@ impl Node {
 
     async fn locate(&self, locate: Locate) -> Result<Reply, Fault> {
         let replica = self.member()?;
-        wait(replica.as_ref(), locate.freshness).await?;
+        let concerns = |key: &ObjectKey| key.instance().is_some_and(|uid| locate.instances.contains(uid));
+        settled(replica.as_ref(), locate.freshness, concerns).await?;
         let mut confirmed = locate.freshness == Freshness::Linearizable;
         let (mut found, mut looked, mut bytes) = (Vec::new(), 0, 0);
         for uid in &locate.instances {
@@ -308,7 +315,7 @@ impl Node {
             let mut instances = find()?;
             if instances.is_empty() && !confirmed {
                 // As with a lookup: what is not there is said only as of now.
-                wait(replica.as_ref(), Freshness::Linearizable).await?;
+                settled(replica.as_ref(), Freshness::Linearizable, concerns).await?;
                 confirmed = true;
                 instances = find()?;
             }
@@ -329,11 +336,9 @@ impl Node {
             Fault::new(Class::Retry, "PV-NO-SEARCH", text)
         };
         let (replica, search) = (self.member()?, self.search.get().ok_or_else(none)?);
-        let applied = wait(replica.as_ref(), find.freshness).await?;
-        let at_least = match find.freshness {
-            Freshness::AtLeast(index) => index,
-            Freshness::Linearizable => applied,
-        };
+        let applied = settled(replica.as_ref(), find.freshness, |key| key.tenant == find.tenant).await?;
+        // What an entry has staged shows with a later one.
+        let at_least = if find.freshness == Freshness::AtLeast(LogIndex(0)) { LogIndex(0) } else { applied };
         search.find(find, at_least).await.map(|page| Reply::Find(Box::new(page)))
     }
 
@@ -348,6 +353,14 @@ impl Node {
             return replica.propose_local(proposal).await;
         }
         check_led(replica.as_ref())?;
+        let outcomes = replica.propose(proposal.clone()).await?;
+        let is_held_up = outcomes.iter().all(|outcome| matches!(outcome, Outcome::Rejected(Rejection::Unsettled)));
+        let key = match proposal.iter().next() {
+            Some(Command::Seal(seal)) if is_held_up => &seal.key,
+            Some(Command::Delete { key, .. }) if is_held_up => key,
+            _ => return Ok(outcomes),
+        };
+        settled(replica.as_ref(), Freshness::Linearizable, |staged| staged == key).await?;
         replica.propose(proposal).await
     }
 
@@ -387,6 +400,25 @@ async fn wait(replica: &dyn Replica, freshness: Freshness) -> Result<LogIndex, F
         check_led(replica)?;
     }
     replica.wait(freshness).await
+}
+
+/// As [`wait`], and until each seal is settled that was staged by then for a key that `concerns` the asker: it may be acknowledged.
+async fn settled(
+    replica: &dyn Replica,
+    freshness: Freshness,
+    concerns: impl Fn(&ObjectKey) -> bool,
+) -> Result<LogIndex, Fault> {
+    let mut applied = wait(replica, freshness).await?;
+    let upto = match freshness {
+        Freshness::AtLeast(index) => index,
+        Freshness::Linearizable => applied,
+    };
+    while replica.staged().iter().any(|(key, staged)| staged.index <= upto && concerns(key)) {
+        pacsvault_model::sometimes!("recovery: staged seal waited for");
+        applied = replica.wait(Freshness::AtLeast(LogIndex(applied.0 + 1))).await?;
+    }
+    // With the entry that settled the last one.
+    replica.wait(Freshness::AtLeast(applied)).await
 }
 
 /// Refuses at once what only a leader can do when none was heard for longer than an election takes. Who asks has other nodes to ask,

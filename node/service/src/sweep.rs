@@ -3,7 +3,7 @@
 //!
 //! **Why it is safe.** `apply(Seal)` refuses an attempt whose time lies before `catalog_time − WRITE_WINDOW`, and
 //! catalog time only grows. The sweeper deletes an unsealed shard only after a linearizable read showed (a) that bound
-//! has passed the attempt's time and (b) no such instance is sealed. From (a) on no later seal of it can be accepted,
+//! has passed the attempt's time and (b) no such instance is sealed or staged. From (a) on no later seal of it can be accepted,
 //! whatever any clock says. Nor does such a shard go while a member is away: those who are left may all have been set
 //! back. Then (b) is of an older catalog, and only who is away could tell. A deleted instance, and one that another
 //! encoding has replaced, is swept on the authority of its logged tombstone.
@@ -153,8 +153,12 @@ impl Node {
         };
         // Time first: whatever is sealed later is judged by a catalog time at least this late.
         let (time, view) = (replica.catalog_time(), replica.view());
+        // Then what is staged, and then the view: a seal that is confirmed meanwhile is in one of the two.
+        let staged: BTreeSet<InstanceId> = replica.staged().values().map(|staged| staged.seal.instance).collect();
         let judging = move || {
-            let judged = judge_page(view.as_ref(), &page, id, &Ground { read, time, layout: &layout });
+            let settled: Vec<ShardId> =
+                page.iter().copied().filter(|shard| !staged.contains(&shard.instance)).collect();
+            let judged = judge_page(view.as_ref(), &settled, id, &Ground { read, time, layout: &layout });
             judged.map(|judged| (page, judged))
         };
         let judged = blocking(self.env.as_ref(), judging).await;

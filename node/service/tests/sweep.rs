@@ -122,6 +122,17 @@ async fn only_what_can_never_be_read_again_is_swept_and_only_by_catalog_time() {
 }
 
 #[tokio::test]
+async fn what_is_staged_is_kept_beyond_its_window() {
+    let own = own_volume();
+    let (replica, bed) = member(1, &own).await;
+    hold(&own, instance(START, 1)).await;
+    replica.apply(START, catalog::upgrade());
+    replica.apply(START, vec![Command::Stage(Box::new(seal("main/1.2/1.3/1.4", "abcd", instance(START, 1))))]);
+    replica.apply(START + 2 * WRITE_WINDOW_MILLIS, Vec::new());
+    assert_eq!(bed.node.sweep(&own).await, Ok(0));
+}
+
+#[tokio::test]
 async fn a_volume_that_the_catalog_gives_to_another_node_is_never_swept() {
     let own = own_volume();
     let (replica, bed) = member(2, &own).await;

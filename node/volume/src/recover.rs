@@ -440,6 +440,7 @@ impl Scan {
             writer: Mutex::new(writer),
             sync: Mutex::new(()),
             durable_batch: AtomicU64::new(self.newest_batch),
+            epoch: AtomicU64::new(0),
             room_bytes: AtomicU64::new(0),
             refused_bytes: AtomicU64::new(0),
             poison: OnceLock::new(),

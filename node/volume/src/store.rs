@@ -148,6 +148,8 @@ pub struct Store {
     pub(crate) sync: Mutex<()>,
     /// Newest batch known durable.
     pub(crate) durable_batch: AtomicU64,
+    /// How often [`DurableShard::epoch`] has changed in this life.
+    pub(crate) epoch: AtomicU64,
     /// Bytes that may still be written, as of the last batch.
     pub(crate) room_bytes: AtomicU64,
     /// Room that was too little for a client's write when one was last refused for its reserve.
@@ -347,11 +349,22 @@ impl Store {
     /// # Errors
     /// [`Error::NotFound`]; [`Error::Corrupt`] and [`Error::Read`]: report it, and put it anew.
     pub fn verify(&self, id: ShardId) -> Result<Verified, Error> {
+        if !self.contains(id) {
+            // INVARIANT: a put enters the table and then reads the epoch. This changes the epoch and then looks again. So either the
+            // shard is found below, or its writer learns of the new epoch.
+            self.epoch.fetch_add(1, Ordering::SeqCst);
+        }
         let (header, _) = self.where_it_lies(id, |place, file| self.read_proven(id, place, file))?;
         let count = header.code.data() + header.code.parity();
         let root = merkle::root_from(header.digest, id.shard, count, &header.merkle_path);
         let root = root.ok_or(Error::Corrupt { shard: id, volume: self.volume(), offset_bytes: 0 })?;
         Ok(Verified { header, root })
+    }
+
+    /// The word that a shard is durable. It must be in the table.
+    pub(crate) fn durable(&self, id: ShardId, digest: Digest) -> DurableShard {
+        let epoch = self.options.life.wrapping_add(self.epoch.load(Ordering::SeqCst));
+        DurableShard { id, volume: self.volume(), digest, epoch }
     }
 
     /// Runs `work` on the place of a shard. Its record may be deleted or moved, and its file reused, meanwhile: then a failure
@@ -471,7 +484,7 @@ impl Store {
     pub(crate) fn already_stored(&self, id: ShardId, digest: Digest) -> Result<Option<DurableShard>, Error> {
         match self.where_it_lies(id, |place, file| self.read_proven(id, place, file)) {
             Ok((header, _)) if header.digest != digest => Err(Error::Conflict { shard: id }),
-            Ok(_) => Ok(Some(DurableShard { id, volume: self.volume(), digest })),
+            Ok(_) => Ok(Some(self.durable(id, digest))),
             Err(error @ Error::Lacking { .. }) => Err(error),
             Err(_) => Ok(None),
         }

@@ -227,3 +227,16 @@ fn a_real_directory_holds_a_volume_for_one_process() {
         }
     }
 }
+
+#[test]
+fn a_shard_that_comes_after_it_was_called_missing_is_of_another_epoch_also_after_a_restart() {
+    let disk = formatted();
+    let (store, _) = open(&disk, 1).unwrap();
+    let epoch = |store: &Store, number| store.append(&[shard(number, 64)]).pop().unwrap().unwrap().epoch;
+    let known = epoch(&store, 1);
+    store.verify(id(1)).unwrap();
+    assert_eq!(epoch(&store, 2), known);
+    assert!(matches!(store.verify(id(3)), Err(Error::NotFound { .. })));
+    assert_ne!(epoch(&store, 3), known);
+    assert_ne!(epoch(&open(&disk.restart(), 2).unwrap().0, 3), known);
+}

@@ -515,7 +515,7 @@ impl Store {
                         .expect("segments and spans stay within the index's bounds");
                     table.insert(id, place);
                     table.end(id);
-                    let durable = DurableShard { id, volume: self.volume(), digest };
+                    let durable = self.durable(id, digest);
                     answers[planned.answer] = Some(Ok(Done::Stored(durable)));
                 }
                 Effect::Restate(list, from) => {

@@ -78,6 +78,10 @@ pub struct Kept {
     pub leader: Option<u8>,
     /// Nodes that changes were proposed to, in order.
     pub proposed_to: Vec<u8>,
+    /// What was proposed, in order.
+    pub proposed: Vec<Command>,
+    /// Of all volumes.
+    pub epoch: u64,
 }
 
 pub struct World {
@@ -116,7 +120,7 @@ fn layout(code: Code) -> Layout {
     Layout {
         cluster: ClusterId([1; 16]),
         version: LayoutVersion(1),
-        format: 1,
+        format: pacsvault_model::catalog::COMMANDS_VERSION,
         nodes: nodes.map(|node| (node.id, node)).collect(),
         volumes: volumes.map(|volume| (volume.id, volume)).collect(),
         default_profile: profiles[0].name.clone(),
@@ -150,6 +154,7 @@ impl World {
         options.shard_deadline = Duration::from_millis(400);
         options.hedge_after = Duration::from_millis(30);
         options.keys = Keys::fixed(Keyring::first(ClusterId([1; 16]), &RootKey::new([7; 32])));
+        options.stage_beyond = Duration::MAX;
         change(&mut options);
         Coordinator::new(options, env, Arc::new(Direct(self.clone())), Arc::new(Unsigned))
     }
@@ -293,7 +298,12 @@ impl World {
                 if kept.full.contains(&node) {
                     return Err(Fault::new(Class::Exhausted, "PV-VOLUME-FULL", "the volume is full"));
                 }
-                let durable = DurableShard { id: put.header.id, volume: put.volume, digest: put.header.digest };
+                let durable = DurableShard {
+                    id: put.header.id,
+                    volume: put.volume,
+                    digest: put.header.digest,
+                    epoch: kept.epoch,
+                };
                 kept.shards.insert((put.volume, put.header.id), (put.header, put.data));
                 Reply::PutShard(durable)
             }
@@ -309,8 +319,9 @@ impl World {
                 Reply::GetShard(Box::new(ShardData { header, offset_bytes: from as u64, data }))
             }
             Request::Propose(proposal) => {
+                self.kept().proposed.extend(proposal.iter().cloned());
                 let outcomes = proposal.iter().cloned().map(|command| match command {
-                    Command::Seal(seal) => self.seal(*seal),
+                    Command::Seal(seal) | Command::Stage(seal) => self.seal(*seal),
                     Command::Replace(replace) => self.replace(*replace),
                     Command::Rewrap(rewrap) => self.rewrap(&rewrap),
                     _ => Outcome::Done,

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use super::lease::Lease;
+use super::staged::{STAGING_VERSION, Settle};
 use crate::encryption::{Details, Encryption, Salt};
 use crate::ids::{
     ClusterId, Digest, Incarnation, InstanceId, LayoutVersion, LogIndex, NodeId, NodeName, ObjectKey, ProfileName,
@@ -15,7 +16,7 @@ use crate::origin::Origin;
 use crate::shard::ShardId;
 
 /// The newest version of commands and formats that this build understands; [`Command::version`] is never above it.
-pub const COMMANDS_VERSION: u32 = 1;
+pub const COMMANDS_VERSION: u32 = 2;
 
 /// A change to the catalog.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -143,6 +144,10 @@ pub enum Command {
     EndLease(Lease),
     /// Gives something another encryption with a newer key of its tenant.
     Rewrap(Rewrap),
+    /// A seal whose shards are still under way ([`super::staged`]). Answered with the record that it is to be.
+    Stage(Box<Seal>),
+    /// Makes a staged seal a version, or forgets it.
+    Settle(Settle),
 }
 
 impl Command {
@@ -170,6 +175,7 @@ impl Command {
             | Self::GrantLease { .. }
             | Self::EndLease(_)
             | Self::Rewrap(_) => 1,
+            Self::Stage(_) | Self::Settle(_) => STAGING_VERSION,
         }
     }
 }
@@ -219,7 +225,8 @@ pub struct Replace {
 pub struct Moved {
     /// Entry of the last relocation: the authority under which stale copies are swept.
     pub index: LogIndex,
-    /// Where shards were before their last move; such a copy may still be there, or not. At most one per shard.
+    /// Where shards were before their last move, or where a staged seal placed them whose holder was not heard. Such a copy may be
+    /// there, or not. At most one per shard.
     pub former: BTreeMap<ShardIndex, VolumeId>,
 }
 
@@ -464,6 +471,9 @@ pub enum Rejection {
     /// What the command was decided on has changed since. Look again and decide anew.
     #[error("{0} has changed meanwhile")]
     Changed(String),
+    /// A write of the same key is staged. Ask again when it is settled.
+    #[error("another write of this key is about to end; nothing was changed, try again")]
+    Unsettled,
     /// The command is of a version that is not in force yet.
     #[error(
         "this needs version {needed} of the cluster, which runs version {present} until every node has been upgraded: finish the \

@@ -27,6 +27,9 @@ impl Machine {
         version: Option<VersionNumber>,
     ) -> Result<Outcome, Stop> {
         self.initialised()?;
+        if self.staged.contains_key(key) {
+            return Err(Rejection::Unsettled.into());
+        }
         let name = keys::object_name(key);
         let Some(object) = read_object(overlay, &name)? else {
             return Err(Rejection::NotFound(key.to_string()).into());

@@ -329,7 +329,8 @@ fn former(
             former.insert(*shard, *old);
         }
     }
-    former.retain(|shard, volume| after.placement.get(usize::from(shard.0)).is_some_and(|present| present != volume));
+    let durable = held(&after.placement, after.persisted);
+    former.retain(|shard, volume| !durable.contains(&Held { shard: *shard, volume: *volume }));
     former
 }
 

@@ -18,6 +18,7 @@
 //! | 13 | instance 16 | version, object name | seal, replace | never: proves what was sealed |
 //! | 14 | instance 16 | record that was replaced by another encoding, as deleted | replace | never yet |
 //! | 15 | instance 16 of an attempt | instance 16 of the record that it was answered with | seal that found its content stored | seal, a write window later |
+//! | 16 | instance 16 | staged record | stage | settle, seal |
 //! | 20 | placement u64 | volumes | first seal or relocate that uses it | never |
 //! | 21 | volumes 16 × n | placement | with 20 | never |
 //! | 22 | volume 16, placement u64 | – | with 20 | never |
@@ -66,6 +67,7 @@ const COLLECTION: u8 = 0x12;
 const INSTANCE: u8 = 0x13;
 const REPLACED: u8 = 0x14;
 const ANSWERED: u8 = 0x15;
+const STAGED: u8 = 0x16;
 const PLACEMENT: u8 = 0x20;
 const PLACEMENT_OF: u8 = 0x21;
 const VOLUME_PLACEMENT: u8 = 0x22;
@@ -141,6 +143,14 @@ pub(super) fn profile(name: &ProfileName, version: u32) -> Vec<u8> {
 
 pub(super) fn profiles() -> Range {
     within(vec![PROFILE])
+}
+
+pub(super) fn staged(instance: InstanceId) -> Vec<u8> {
+    build(STAGED, &[&instance.0])
+}
+
+pub(super) fn all_staged() -> Range {
+    within(vec![STAGED])
 }
 
 pub(super) fn lease() -> Vec<u8> {

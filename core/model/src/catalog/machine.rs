@@ -14,6 +14,7 @@ use std::sync::Arc;
 use super::command::{COMMANDS_VERSION, Command, Outcome, Rejection};
 use super::derived::Tables;
 use super::seal::Judgements;
+use super::staged::{self, Staged};
 use super::view::{Overlay, View};
 use super::{Error, keys};
 use crate::ids::{
@@ -97,6 +98,7 @@ pub struct Machine {
     placements: BTreeMap<Vec<VolumeId>, PlacementId>,
     pub(super) judgements: Judgements,
     pub(super) derived: Tables,
+    pub(super) staged: Staged,
 }
 
 impl Machine {
@@ -150,6 +152,7 @@ impl Machine {
         if let Some(volume) = layout.volumes.values().find(|volume| !layout.nodes.contains_key(&volume.node)) {
             return Err(Error::Inconsistent(format!("volume {} belongs to no node", volume.id)));
         }
+        machine.staged = staged::load(view)?;
         machine.layout = Some(Arc::new(layout));
         Ok(machine)
     }
@@ -168,12 +171,18 @@ impl Machine {
             placements: BTreeMap::new(),
             judgements: Judgements::default(),
             derived: Tables::default(),
+            staged: Staged::default(),
         }
     }
 
     /// The layout; `None` before `InitCluster`.
     pub fn layout(&self) -> Option<Arc<Layout>> {
         self.layout.clone()
+    }
+
+    /// Seals that are staged.
+    pub fn staged(&self) -> Staged {
+        self.staged.clone()
     }
 
     /// Catalog time: the largest time of all applied entries.
@@ -268,6 +277,8 @@ impl Machine {
             Command::GrantLease { node, began, lasts_ms } => self.grant_lease(overlay, at, (*node, *began), *lasts_ms),
             Command::EndLease(lease) => self.end_lease(overlay, *lease),
             Command::Rewrap(rewrap) => self.rewrap(overlay, rewrap),
+            Command::Stage(seal) => self.stage(overlay, at, seal),
+            Command::Settle(settle) => self.settle(overlay, at, settle),
         }
     }
 

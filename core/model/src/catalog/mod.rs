@@ -25,6 +25,7 @@ mod replace;
 mod rewrap;
 mod seal;
 mod shared;
+pub mod staged;
 mod studies;
 mod sums;
 pub mod view;

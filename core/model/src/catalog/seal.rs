@@ -2,7 +2,8 @@
 //!
 //! **Invariants.**
 //! - A record exists only if, by the layout of that moment, every stripe survived the floor of the newest version of
-//!   its profile, and its contract too when the seal is strict. `survives` is what *every* stripe survives.
+//!   its profile, and its contract too when the seal is strict. `survives` is what *every* stripe survives. The one exception is a
+//!   staged seal that the leader confirms ([`super::staged`]).
 //! - One instance id names one content for ever. Sealing is idempotent by instance id, whatever became of the record.
 //! - It is idempotent by content too, against the newest live version of the key and no older one, but only while that
 //!   record's shards are worth, by the layout of this moment, all that the new attempt's are, and the floor of the profile
@@ -98,7 +99,7 @@ impl Judgements {
 }
 
 /// What all stripes of a seal are worth, by the present layout.
-struct Worth {
+pub(super) struct Worth {
     /// What every stripe survives, strongest first.
     survives: Vec<Failures>,
     /// The first stripe that breaks the floor.
@@ -148,6 +149,7 @@ impl Machine {
             crate::sometimes!("recovery: attempt answered with another's record is answered so again");
             return Ok(sealed_before(&layout, seal, living(overlay, earlier)?)?);
         }
+        self.own_stage(seal)?;
         let name = keys::object_name(&seal.key);
         let object = read_object(overlay, &name)?.unwrap_or_default();
         let worth = self.worth(&layout, seal, promise);
@@ -158,27 +160,8 @@ impl Machine {
             remember_answer(overlay, at, seal.instance, same.seal.instance)?;
             return Ok(Outcome::Sealed { sealed: Box::new(same), first: false });
         }
-        check_window(seal.instance.time(), at.time)?;
-        check_fences(seal, &layout)?;
-        let survives = accepted(seal.strict, worth)?;
-        let version = object
-            .newest
-            .checked_add(1)
-            .ok_or_else(|| Rejection::NotAllowed(format!("{} has as many versions as can be counted", seal.key)))?;
-        let sealed = SealedInstance {
-            degraded: !covers(&survives, &promise.contract),
-            contract: promise.contract.clone(),
-            seal: seal.clone(),
-            version: VersionNumber(version),
-            survives,
-            term: at.term,
-            index: at.index,
-            time: at.time,
-            origin: at.origin.clone(),
-            deleted: None,
-            moved: BTreeMap::new(),
-            details: None,
-        };
+        let sealed = next_version(&layout, at, seal, &object, (promise, worth))?;
+        self.unstage(overlay, &seal.key);
         self.store_sealed(overlay, &name, object, &sealed)?;
         Ok(Outcome::Sealed { sealed: Box::new(sealed), first: true })
     }
@@ -220,7 +203,7 @@ impl Machine {
     }
 
     /// What all stripes of `seal` are worth to `promise` by the present layout.
-    fn worth(&mut self, layout: &Layout, seal: &Seal, promise: &Profile) -> Worth {
+    pub(super) fn worth(&mut self, layout: &Layout, seal: &Seal, promise: &Profile) -> Worth {
         let mut claims: BTreeSet<Vec<Failures>> = BTreeSet::new();
         let (mut below_floor, mut below_contract) = (None, None);
         for (stripe, index) in seal.stripes.iter().zip(0_u32..) {
@@ -262,7 +245,7 @@ impl Machine {
         enough.then_some(earlier)
     }
 
-    fn store_sealed(
+    pub(super) fn store_sealed(
         &mut self,
         overlay: &mut Overlay<'_>,
         name: &[u8],
@@ -317,6 +300,37 @@ impl Machine {
         overlay.put(keys::instance(seal.instance), frame(&instance));
         Ok(placements)
     }
+}
+
+/// The record that `seal` is as the next version of `object`.
+pub(super) fn next_version(
+    layout: &Layout,
+    at: At<'_>,
+    seal: &Seal,
+    object: &v1::ObjectRecord,
+    (promise, worth): (&Profile, Worth),
+) -> Result<SealedInstance, Rejection> {
+    check_window(seal.instance.time(), at.time)?;
+    check_fences(seal, layout)?;
+    let survives = accepted(seal.strict, worth)?;
+    let version = object
+        .newest
+        .checked_add(1)
+        .ok_or_else(|| Rejection::NotAllowed(format!("{} has as many versions as can be counted", seal.key)))?;
+    Ok(SealedInstance {
+        degraded: !covers(&survives, &promise.contract),
+        contract: promise.contract.clone(),
+        seal: seal.clone(),
+        version: VersionNumber(version),
+        survives,
+        term: at.term,
+        index: at.index,
+        time: at.time,
+        origin: at.origin.clone(),
+        deleted: None,
+        moved: BTreeMap::new(),
+        details: None,
+    })
 }
 
 /// What is survived by all, given what each survives.
@@ -435,17 +449,22 @@ fn living(view: &dyn View, earlier: SealedInstance) -> Result<SealedInstance, Er
 pub(super) fn sealed_before(layout: &Layout, seal: &Seal, mut earlier: SealedInstance) -> Result<Outcome, Rejection> {
     let known = &earlier.seal;
     if known.key == seal.key && known.content_id == seal.content_id && known.size_bytes == seal.size_bytes {
-        let (layout, k) = (with_all_there(layout), known.code.data());
-        let distinct: BTreeMap<(&[VolumeId], u32), &StripeSeal> =
-            known.stripes.iter().map(|stripe| ((&stripe.placement[..], stripe.persisted), stripe)).collect();
-        let lasting = |stripe: &&StripeSeal| strongest(&persisted(stripe).collect::<Vec<Held>>(), k, &layout);
-        let now = common(distinct.values().map(lasting).collect());
-        earlier.survives = common(BTreeSet::from([std::mem::take(&mut earlier.survives), now]));
-        earlier.degraded = !covers(&earlier.survives, &earlier.contract);
+        lower(layout, &mut earlier);
         Ok(Outcome::Sealed { sealed: Box::new(earlier), first: false })
     } else {
         Err(Rejection::Malformed(format!("instance id {} was sealed with other content", seal.instance)))
     }
+}
+
+/// Lets a record say no more than its durable shards survive once everybody is back.
+pub(super) fn lower(layout: &Layout, sealed: &mut SealedInstance) {
+    let (layout, k) = (with_all_there(layout), sealed.seal.code.data());
+    let distinct: BTreeMap<(&[VolumeId], u32), &StripeSeal> =
+        sealed.seal.stripes.iter().map(|stripe| ((&stripe.placement[..], stripe.persisted), stripe)).collect();
+    let lasting = |stripe: &&StripeSeal| strongest(&persisted(stripe).collect::<Vec<Held>>(), k, &layout);
+    let now = common(distinct.values().map(lasting).collect());
+    sealed.survives = common(BTreeSet::from([std::mem::take(&mut sealed.survives), now]));
+    sealed.degraded = !covers(&sealed.survives, &sealed.contract);
 }
 
 /// The layout as it will be when everybody who may return has done so.
@@ -461,7 +480,7 @@ fn with_all_there(layout: &Layout) -> Layout {
 }
 
 /// The record that this attempt was answered with, when that is another's.
-fn answered_with(view: &dyn View, attempt: InstanceId) -> Result<Option<SealedInstance>, Error> {
+pub(super) fn answered_with(view: &dyn View, attempt: InstanceId) -> Result<Option<SealedInstance>, Error> {
     let Some(value) = view.get(&keys::answered(attempt))? else { return Ok(None) };
     let earlier = keys::parse_answered(&value)?;
     let gone = || Error::Inconsistent(format!("attempt {attempt} was answered with {earlier}, which is not known"));

@@ -234,12 +234,12 @@ fn unreadable(state: &StripeState, facts: &Facts<'_>, fates: &[Fate<'_>]) -> (St
     nodes.extend(shards().filter(returning).filter_map(|(_, volume)| Some(layout.node_of(*volume)?.id)));
     let returnable = shards().filter(returning).count();
     let lacking = shards().filter(|one| !one.0.1.readable() && !returning(one));
-    let former = |((shard, _), volume): ((u8, &Fate<'_>), &VolumeId)| {
+    let former = |((shard, _), _): ((u8, &Fate<'_>), &VolumeId)| {
         let shard = ShardIndex(shard);
         let former = *state.former.get(&shard)?;
         let alive = layout.volumes.get(&former).is_some_and(|known| known.state != VolumeState::Fenced);
         let node = layout.node_of(former).is_some_and(|node| node.state != NodeState::Removed);
-        (former != *volume && alive && node).then_some((shard, former))
+        (alive && node).then_some((shard, former))
     };
     let formers: Vec<(ShardIndex, VolumeId)> = lacking.filter_map(former).collect();
     let lost = state.code.total() - present - returnable;

@@ -9,6 +9,7 @@ use crate::catalog::command::{
     Command, DrainTarget, JoinNode, Outcome, Rejection, Relocate, Replace, Rewrap, SharedName, Wrapped,
 };
 use crate::catalog::query::{Outdated, OutdatedPage};
+use crate::catalog::staged::{Settle, Verdict};
 use crate::ids::{
     ClusterId, Digest, Incarnation, InstanceId, LogIndex, NodeId, ShardIndex, StripeIndex, VersionNumber, VolumeId,
     WallMillis,
@@ -76,6 +77,8 @@ impl From<&Command> for v1::Command {
             }
             Command::EndLease(lease) => Kind::EndLease((*lease).into()),
             Command::Rewrap(rewrap) => Kind::Rewrap(rewrap.into()),
+            Command::Stage(seal) => Kind::Stage((&**seal).into()),
+            Command::Settle(settle) => Kind::Settle(settle.into()),
         };
         Self { kind: Some(kind) }
     }
@@ -150,6 +153,30 @@ impl TryFrom<v1::Command> for Command {
             },
             Kind::EndLease(lease) => Self::EndLease(lease.into()),
             Kind::Rewrap(rewrap) => Self::Rewrap(parse("rewrap", Some(rewrap))?),
+            Kind::Stage(seal) => Self::Stage(Box::new(parse("stage", Some(seal))?)),
+            Kind::Settle(settle) => Self::Settle(parse("settle", Some(settle))?),
+        })
+    }
+}
+
+impl From<&Settle> for v1::Settle {
+    fn from(settle: &Settle) -> Self {
+        let confirm = match settle.verdict {
+            Verdict::Confirm { persisted, unheard } => Some(v1::Confirmation { persisted, unheard }),
+            Verdict::Abort => None,
+        };
+        Self { key: Some((&settle.key).into()), instance: raw(&settle.instance.0), confirm }
+    }
+}
+
+impl TryFrom<v1::Settle> for Settle {
+    type Error = Invalid;
+    fn try_from(message: v1::Settle) -> Parsed<Self> {
+        let confirm = |v1::Confirmation { persisted, unheard }| Verdict::Confirm { persisted, unheard };
+        Ok(Self {
+            key: parse("key", message.key)?,
+            instance: InstanceId(fixed("instance", &message.instance)?),
+            verdict: message.confirm.map_or(Verdict::Abort, confirm),
         })
     }
 }
@@ -380,6 +407,7 @@ impl From<&Rejection> for v1::Rejection {
             Rejection::Malformed(text) => Kind::Malformed(text),
             Rejection::NotFound(text) => Kind::NotFound(text),
             Rejection::Changed(text) => Kind::Changed(text),
+            Rejection::Unsettled => Kind::Unsettled(true),
             Rejection::UpgradePending { needed, present } => {
                 Kind::UpgradePending(v1::UpgradePending { needed, present })
             }
@@ -405,6 +433,7 @@ impl TryFrom<v1::Rejection> for Rejection {
             Kind::Malformed(text) => Self::Malformed(text),
             Kind::NotFound(text) => Self::NotFound(text),
             Kind::Changed(text) => Self::Changed(text),
+            Kind::Unsettled(_) => Self::Unsettled,
             Kind::UpgradePending(it) => Self::UpgradePending { needed: it.needed, present: it.present },
         })
     }

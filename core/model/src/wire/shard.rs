@@ -77,6 +77,7 @@ impl From<&DurableShard> for v1::PutShardReply {
             shard: durable.id.shard.0.into(),
             volume: raw(&durable.volume.0),
             digest: raw(&durable.digest.0),
+            epoch: durable.epoch,
         }
     }
 }
@@ -88,6 +89,7 @@ impl TryFrom<v1::PutShardReply> for DurableShard {
             id: shard_id(&message.instance, message.stripe, message.shard)?,
             volume: VolumeId(fixed("volume", &message.volume)?),
             digest: Digest(fixed("digest", &message.digest)?),
+            epoch: message.epoch,
         })
     }
 }

@@ -168,6 +168,13 @@ pub fn join(number: u8) -> JoinNode {
     }
 }
 
+/// Puts the newest version of commands in force in the test cluster.
+pub fn upgrade() -> Vec<Command> {
+    let version = pacsvault_model::catalog::COMMANDS_VERSION;
+    let upgraded = (0..NODES).map(|node| Command::JoinNode(JoinNode { version, ..join(node) }));
+    upgraded.chain([Command::Activate { version }]).collect()
+}
+
 /// The first command of a cluster.
 pub fn init() -> Command {
     let default_profile = profile().name;

@@ -276,7 +276,7 @@ fn reply_to(request: Request) -> Result<Reply, Fault> {
     Ok(match request {
         Request::PutShard(put) => {
             let digest = Digest::of(&put.data);
-            Reply::PutShard(DurableShard { id: put.header.id, volume: put.volume, digest })
+            Reply::PutShard(DurableShard { id: put.header.id, volume: put.volume, digest, epoch: 0 })
         }
         Request::GetShard(get) => {
             let data = Bytes::from(vec![6; usize::try_from(get.len_bytes).expect("small")]);

@@ -16,7 +16,7 @@ use std::{
 use bytes::Bytes;
 use pacsvault_consensus::{Replica, Status};
 use pacsvault_model::{
-    catalog::{Command, Outcome, SealedInstance, StripeSeal, View, query},
+    catalog::{Command, Outcome, SealedInstance, StripeSeal, View, query, staged::Staged},
     codec::Coder,
     encryption::{SALT_BYTES, content_bytes},
     health::{Cause, Pace, Task, Tier},
@@ -260,7 +260,7 @@ impl World {
         }
         assert_eq!(Digest::of(&put.data), put.header.digest, "bytes are those of the header");
         self.puts.fetch_add(1, Ordering::SeqCst);
-        let durable = DurableShard { id: put.header.id, volume: put.volume, digest: put.header.digest };
+        let durable = DurableShard { id: put.header.id, volume: put.volume, digest: put.header.digest, epoch: 0 };
         self.shards().insert((put.volume, put.header.id), (put.header, put.data));
         Ok(Reply::PutShard(durable))
     }
@@ -408,6 +408,10 @@ impl Replica for Fake {
 
     fn layout(&self) -> Option<Arc<Layout>> {
         self.world.catalog().machine.layout()
+    }
+
+    fn staged(&self) -> Staged {
+        self.world.catalog().machine.staged()
     }
 
     fn view(&self) -> Arc<dyn View> {

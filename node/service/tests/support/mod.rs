@@ -16,7 +16,7 @@ use std::{
 use bytes::Bytes;
 use pacsvault_consensus::{Replica, Status};
 use pacsvault_model::{
-    catalog::{Command, Outcome, View},
+    catalog::{Command, Outcome, View, staged::Staged},
     health::Pace,
     ids::{ClusterId, Digest, Incarnation, LogIndex, NodeId, NodeName, Term, VolumeId, WallMillis},
     layout::{Layout, Roles},
@@ -121,6 +121,10 @@ impl Replica for Fake {
 
     fn layout(&self) -> Option<Arc<Layout>> {
         self.catalog.lock().expect("no panic").machine.layout()
+    }
+
+    fn staged(&self) -> Staged {
+        self.catalog.lock().expect("no panic").machine.staged()
     }
 
     fn view(&self) -> Arc<dyn View> {

@@ -1,0 +1,136 @@
+//! A write in one round trip: its seal is staged while its shards are under way ([`pacsvault_model::catalog::staged`]).
+//!
+//! **Invariants.**
+//! - It is acknowledged by its stage only if every shard is durable where the stage says, in an epoch known before it was proposed.
+//! - Else it is sealed like any other write. A stage is withdrawn only once that is certain.
+//! - While a stage may stand, no failure is definite: the leader may confirm it.
+
+use std::{collections::BTreeMap, pin::pin, time::Duration};
+
+use futures::future::join;
+use pacsvault_model::{
+    catalog::{
+        Command, Outcome, Seal, StripeSeal,
+        staged::{STAGING_VERSION, Settle, Verdict},
+    },
+    ids::{NodeId, VolumeId},
+    layout::Layout,
+    shard::DurableShard,
+    wire::Proposal,
+};
+use pacsvault_ports::{
+    env::timeout,
+    peer::{Class, Fault},
+    trail::Trail,
+};
+
+use crate::{
+    Coordinator, Stored,
+    ask::{Answer, in_doubt},
+    cluster::Cluster,
+    stripe::Written,
+};
+
+/// A longer stripe needs more time for its bytes than for a round trip.
+const STRIPE_BYTES_MAX: u64 = 4 << 20;
+/// A stage whose shards take longer is withdrawn. Readers wait for it, and soon the leader would settle it without the slow ones.
+const SHARDS_WITHIN: Duration = Duration::from_millis(750);
+/// Fewer answers of a node tell more of its connections and its load than of its distance.
+const ANSWERS_MIN: u64 = 8;
+
+/// What answers to earlier shards have told.
+#[derive(Default)]
+pub struct Holders {
+    epochs: BTreeMap<VolumeId, u64>,
+    /// The fastest answer of each node, and how many there were.
+    fastest: BTreeMap<NodeId, (Duration, u64)>,
+}
+
+impl Holders {
+    /// `node` took so long to make a shard durable.
+    pub fn answered(&mut self, node: NodeId, durable: &DurableShard, took: Duration) {
+        self.epochs.insert(durable.volume, durable.epoch);
+        let (fastest, answers) = self.fastest.entry(node).or_insert((took, 0));
+        (*fastest, *answers) = (took.min(*fastest), *answers + 1);
+    }
+
+    /// By how much the farthest of `nodes` is slower than the nearest.
+    fn spread(&self, nodes: impl Iterator<Item = NodeId> + Clone) -> Duration {
+        let known = nodes.filter_map(|node| self.fastest.get(&node)).filter(|(_, answers)| *answers >= ANSWERS_MIN);
+        let times = known.map(|(fastest, _)| *fastest);
+        times.clone().max().unwrap_or_default().saturating_sub(times.min().unwrap_or_default())
+    }
+}
+
+impl Cluster {
+    /// What must become of the only stripe of a write to be acknowledged by its stage; `None` where that would not pay.
+    pub fn worth_staging(&self, layout: &Layout, stripe: StripeSeal) -> Option<Written> {
+        let holders = &self.known().holders;
+        let nodes = stripe.placement.iter().filter_map(|volume| Some(layout.node_of(*volume)?.id));
+        let pays = stripe.stripe_bytes <= STRIPE_BYTES_MAX && holders.spread(nodes) >= self.options.stage_beyond;
+        if !pays || layout.format < STAGING_VERSION {
+            return None;
+        }
+        let epochs =
+            stripe.placement.iter().map(|volume| holders.epochs.get(volume).copied()).collect::<Option<_>>()?;
+        Some(Written { stripe, epochs })
+    }
+}
+
+impl Coordinator {
+    /// Stages `seal` while its stripe is being written.
+    pub(crate) async fn stage(
+        &self,
+        seal: Seal,
+        layout: &Layout,
+        expected: Written,
+        writing: impl Future<Output = Result<Written, Fault>> + Send,
+    ) -> Result<Stored, Fault> {
+        let mut writing = pin!(writing);
+        let staging = self.cluster.ask_told(Proposal::new(self.origin(), [Command::Stage(Box::new(seal.clone()))]));
+        let (answer, written) = join(staging, timeout(self.cluster.env.as_ref(), SHARDS_WITHIN, &mut writing)).await;
+        let Answer { mut reply, doubtful } = answer?;
+        let is_as_expected = matches!(&written, Some(Ok(written)) if *written == expected);
+        let mut stands = match reply.pop() {
+            Some(Outcome::Sealed { sealed, .. }) if is_as_expected => {
+                pacsvault_model::sometimes!("recovery: staged seal acknowledged");
+                self.confirm(settle(&seal, Verdict::Confirm { persisted: expected.stripe.persisted, unheard: 0 }));
+                return self.acknowledge(*sealed, true, layout);
+            }
+            other => !matches!(other, Some(Outcome::Rejected(_))),
+        };
+        // A seal takes the place of its stage, so one that can follow at once needs no withdrawal.
+        if stands && !matches!(written, Some(Ok(_))) {
+            pacsvault_model::sometimes!("recovery: staged seal withdrawn by its writer");
+            stands = !matches!(self.propose(settle(&seal, Verdict::Abort)).await.as_deref(), Ok([Outcome::Done]));
+        }
+        let sealing = async {
+            let written = if let Some(written) = written { written } else { writing.await };
+            self.seal(Seal { stripes: vec![written?.stripe], ..seal }, layout).await
+        };
+        let is_definite = |fault: &Fault| fault.class != Class::Unknown;
+        sealing
+            .await
+            .map_err(|fault| if (stands || doubtful) && is_definite(&fault) { in_doubt(&fault) } else { fault })
+    }
+
+    /// In the background. If it fails, the leader finds the shards and does it.
+    fn confirm(&self, commands: Vec<Command>) {
+        let (coordinator, under_way) = (self.clone(), self.cluster.confirming.subscribe());
+        self.cluster.env.spawn(Box::pin(Trail::current().follow(async move {
+            let _ = coordinator.propose(commands).await;
+            drop(under_way);
+        })));
+    }
+
+    /// For a process that is about to end: waits a moment for what follows its last acknowledgements. Nothing is lost without it,
+    /// but readers would wait some seconds for these writes.
+    pub async fn flush(&self) {
+        let cluster = &self.cluster;
+        timeout(cluster.env.as_ref(), cluster.options.change_patience, cluster.confirming.closed()).await;
+    }
+}
+
+fn settle(seal: &Seal, verdict: Verdict) -> Vec<Command> {
+    vec![Command::Settle(Settle { key: seal.key.clone(), instance: seal.instance, verdict })]
+}

@@ -1,0 +1,176 @@
+//! Staged seals: a seal that enters the log while its shards are under way, so that a write takes one round trip.
+//!
+//! The coordinator acknowledges when the seal is staged and every shard is durable, each in the epoch that it knew of that volume
+//! before it proposed. Afterwards it confirms the seal, which makes it a version. If the coordinator is gone, the leader asks the holders
+//! and settles by [`verdict`]. Source: parallel commits, Taft et al., SIGMOD 2020, §3.1.1. Ours: `docs/adr/0005-staged-seals.md`.
+//!
+//! **Invariants.**
+//! - A key has at most one staged seal, and then no live version. Nothing else changes the key until it is settled: the version that
+//!   the receipt names stays free.
+//! - A staged seal is invisible, and may be acknowledged. So a read that must be fresh waits until it is settled.
+//! - Confirming judges nothing anew. What the layout lost meanwhile is work for repair, as after any seal.
+//! - A holder that calls a shard missing has changed its epoch before. So the attempt was not acknowledged by its stage, and never will be.
+//!   No clock has a part in this.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use super::command::{Moved, Outcome, Rejection, Seal, SealedInstance};
+use super::machine::{At, Machine, Stop, load_rows};
+use super::query::{by_instance, read_object};
+use super::seal::{answered_with, check_structure, lower, next_version};
+use super::view::{Overlay, View};
+use super::{Error, keys};
+use crate::health::held;
+use crate::ids::{InstanceId, ObjectKey, StripeIndex};
+use crate::limits::COMMANDS_PER_ENTRY_MAX;
+use crate::origin::Principal;
+use crate::wire::{frame, open, v1};
+
+/// The version of commands from which seals can be staged.
+pub const STAGING_VERSION: u32 = 2;
+/// Most seals staged at once: one entry settles them all. At 100 ms it is 5,000 writes a second; further ones take two round trips.
+const STAGED_MAX: usize = COMMANDS_PER_ENTRY_MAX;
+
+/// The records that staged seals are to be. Each has one stripe.
+pub type Staged = Arc<BTreeMap<ObjectKey, Arc<SealedInstance>>>;
+
+/// Ends a staged seal. The first one counts.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Settle {
+    /// Its key.
+    pub key: ObjectKey,
+    /// Its attempt.
+    pub instance: InstanceId,
+    /// What becomes of it.
+    pub verdict: Verdict,
+}
+
+/// What becomes of a staged seal.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Verdict {
+    /// It may have been acknowledged, and is a version from now on.
+    Confirm {
+        /// Bit `i`: shard `i` is durable where it was placed.
+        persisted: u32,
+        /// Bit `i`: the holder of shard `i` did not answer. Nothing counts on it, but readers and repair look there.
+        unheard: u32,
+    },
+    /// It was not acknowledged. Its shards are orphans, unless its coordinator seals them after all.
+    Abort,
+}
+
+/// What a holder says of a staged shard.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Holding {
+    /// It is durable and proven.
+    Sound,
+    /// It was written, and cannot be read.
+    Damaged,
+    /// It is not there.
+    Missing,
+    /// No answer.
+    Unheard,
+}
+
+impl Verdict {
+    /// Keeps a seal with what the holders said of its shards, in order.
+    pub fn keep(shards: &[Holding]) -> Self {
+        let bits = |wanted| shards.iter().rev().fold(0, |bits, said| bits << 1 | u32::from(*said == wanted));
+        Self::Confirm { persisted: bits(Holding::Sound), unheard: bits(Holding::Unheard) }
+    }
+}
+
+/// What becomes of a seal with `data` data shards whose coordinator is gone; `None` while too few holders are heard.
+///
+/// A missing shard shows that it was not acknowledged, unless a disk has lost what it had synced. So whatever can be read is kept.
+pub fn verdict(shards: &[Holding], data: usize) -> Option<Verdict> {
+    let is_readable = shards.iter().filter(|said| **said == Holding::Sound).count() >= data;
+    if !is_readable && shards.contains(&Holding::Missing) {
+        return Some(Verdict::Abort);
+    }
+    (is_readable || !shards.contains(&Holding::Unheard)).then(|| Verdict::keep(shards))
+}
+
+/// They are kept in memory: reads look at them, and a scan would pass all that were ever deleted.
+pub(super) fn load(view: &dyn View) -> Result<Staged, Error> {
+    let mut staged = BTreeMap::new();
+    load_rows(view, keys::all_staged(), |bytes| {
+        let record = SealedInstance::try_from(open::<v1::StoredVersion>("staged record", bytes)?)?;
+        staged.insert(record.seal.key.clone(), Arc::new(record));
+        Ok(())
+    })?;
+    Ok(Arc::new(staged))
+}
+
+impl Machine {
+    /// Takes the plain case only. Whatever it refuses is sealed when its shards are durable.
+    pub(super) fn stage(&mut self, overlay: &mut Overlay<'_>, at: At<'_>, seal: &Seal) -> Result<Outcome, Stop> {
+        let layout = self.initialised()?;
+        let (named, promise) = self.profiles_of(&layout, seal)?;
+        check_structure(seal, named, &layout).map_err(Rejection::Malformed)?;
+        if let Some(earlier) = self.own_stage(seal)?.filter(|earlier| earlier.seal == *seal) {
+            return Ok(Outcome::Sealed { sealed: Box::new(earlier.clone()), first: true });
+        }
+        let object = read_object(overlay, &keys::object_name(&seal.key))?.unwrap_or_default();
+        let is_whole = matches!(&seal.stripes[..], [stripe] if stripe.persisted.count_ones() as usize == seal.code.total()
+            && stripe.placement.iter().all(|volume| layout.writable(*volume)));
+        let is_new = object.live.is_none()
+            && !self.staged.contains_key(&seal.key)
+            && by_instance(overlay, seal.instance)?.is_none()
+            && answered_with(overlay, seal.instance)?.is_none();
+        if !(is_whole && is_new) || self.staged.len() >= STAGED_MAX {
+            return Err(
+                Rejection::NotAllowed("it cannot be staged; seal it when its shards are durable".to_owned()).into()
+            );
+        }
+        let worth = self.worth(&layout, seal, promise);
+        let record = next_version(&layout, at, seal, &object, (promise, worth))?;
+        overlay.put(keys::staged(seal.instance), frame(&v1::StoredVersion::from(&record)));
+        Arc::make_mut(&mut self.staged).insert(seal.key.clone(), Arc::new(record.clone()));
+        Ok(Outcome::Sealed { sealed: Box::new(record), first: true })
+    }
+
+    pub(super) fn settle(&mut self, overlay: &mut Overlay<'_>, at: At<'_>, settle: &Settle) -> Result<Outcome, Stop> {
+        let layout = self.initialised()?;
+        let staged = self.staged.get(&settle.key).filter(|staged| staged.seal.instance == settle.instance);
+        let gone = || Rejection::Changed(format!("the staged seal of attempt {}", settle.instance));
+        let mut sealed = SealedInstance::clone(staged.ok_or_else(gone)?);
+        let by = &at.origin.principal;
+        if *by != sealed.origin.principal && !matches!(by, Principal::Node(_)) {
+            return Err(Rejection::NotAllowed("a staged seal is settled by its writer or by a node".to_owned()).into());
+        }
+        self.unstage(overlay, &settle.key);
+        let Verdict::Confirm { persisted, unheard } = settle.verdict else { return Ok(Outcome::Done) };
+        let stripe = &mut sealed.seal.stripes[0];
+        if stripe.persisted & !persisted != 0 {
+            stripe.persisted &= persisted;
+            let former = held(&stripe.placement, unheard & !persisted).into_iter().map(|one| (one.shard, one.volume));
+            sealed.moved.insert(StripeIndex(0), Moved { index: at.index, former: former.collect() });
+            lower(&layout, &mut sealed);
+        }
+        let name = keys::object_name(&settle.key);
+        let object = read_object(overlay, &name)?.unwrap_or_default();
+        self.store_sealed(overlay, &name, object, &sealed)?;
+        Ok(Outcome::Done)
+    }
+
+    /// What the attempt of `seal` has staged. Refuses while another attempt holds its key, or it holds another key.
+    pub(super) fn own_stage(&self, seal: &Seal) -> Result<Option<&SealedInstance>, Rejection> {
+        match self.staged.get(&seal.key) {
+            Some(other) if other.seal.instance != seal.instance => Err(Rejection::Unsettled),
+            None if self.staged.values().any(|other| other.seal.instance == seal.instance) => {
+                Err(Rejection::Malformed(format!("instance id {} is staged under another key", seal.instance)))
+            }
+            own => Ok(own.map(Arc::as_ref)),
+        }
+    }
+
+    /// Forgets what is staged for `key`.
+    pub(super) fn unstage(&mut self, overlay: &mut Overlay<'_>, key: &ObjectKey) {
+        if let Some(staged) = self.staged.get(key) {
+            overlay.delete(keys::staged(staged.seal.instance));
+            Arc::make_mut(&mut self.staged).remove(key);
+        }
+    }
+}

@@ -1,0 +1,82 @@
+//! The leader settles staged seals that their coordinators have left behind ([`pacsvault_model::catalog::staged`]).
+//!
+//! **Invariants.** Time decides when holders are asked, never that a seal is aborted. Nothing is remembered: a new leader asks again.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use futures::future::join_all;
+use pacsvault_model::{
+    catalog::{
+        Command, SealedInstance,
+        staged::{Holding, Settle, Verdict, verdict},
+    },
+    ids::{InstanceId, ShardIndex, StripeIndex, VolumeId},
+    shard::ShardId,
+};
+use pacsvault_ports::peer::{PeerExt, ShardProof, VerifyShards};
+
+use crate::{Healer, leader::target_of};
+
+/// Between two looks at what is staged.
+const LOOK_EVERY: Duration = Duration::from_secs(1);
+/// A coordinator that lives has settled its seal by then.
+const LEFT_AFTER: Duration = Duration::from_millis(1_500);
+/// How long a holder has to prove its shard.
+const ANSWER_WITHIN: Duration = Duration::from_secs(1);
+/// Searches wait for a staged seal. So one whose holders stay away is kept after this long, and counts as endangered like any version.
+const KEPT_AFTER: Duration = Duration::from_secs(60);
+
+impl Healer {
+    /// Settles for ever. Followers note since when a seal is staged, too: its coordinator may be lost together with the leader.
+    pub(crate) async fn settle(&self) {
+        let (env, replica) = (&self.parts.env, &self.parts.replica);
+        let mut seen: BTreeMap<InstanceId, Duration> = BTreeMap::new();
+        let mut leads_since = None;
+        loop {
+            env.sleep(LOOK_EVERY).await;
+            let (staged, now) = (replica.staged(), env.now().0);
+            let instances = staged.values().map(|record| record.seal.instance);
+            seen = instances.map(|instance| (instance, seen.get(&instance).copied().unwrap_or(now))).collect();
+            let status = (!staged.is_empty()).then(|| replica.status());
+            let leads = status.is_some_and(|status| status.present_leader() == Some(status.node));
+            leads_since = leads.then(|| leads_since.unwrap_or(now));
+            let Some(leads_since) = leads_since else { continue };
+            let since = |record: &SealedInstance| seen[&record.seal.instance];
+            let left = staged.values().filter(|record| now >= since(record) + LEFT_AFTER);
+            let judged = left.map(|record| self.settlement(record, now.saturating_sub(since(record).max(leads_since))));
+            let commands: Vec<Command> = join_all(judged).await.into_iter().flatten().collect();
+            if !commands.is_empty()
+                && let Err(fault) = replica.propose_own_local(commands).await
+            {
+                tracing::debug!(code = fault.code, %fault, "cannot settle staged seals now");
+            }
+        }
+    }
+
+    async fn settlement(&self, record: &SealedInstance, asked_for: Duration) -> Option<Command> {
+        let seal = &record.seal;
+        let homes = (0..).map(ShardIndex).zip(&seal.stripes.first()?.placement);
+        let shards = join_all(homes.map(|(shard, volume)| self.holding(record, shard, *volume))).await;
+        let overdue = || (asked_for >= KEPT_AFTER).then(|| Verdict::keep(&shards));
+        let verdict = verdict(&shards, seal.code.data()).or_else(overdue)?;
+        if verdict == Verdict::Abort {
+            pacsvault_model::sometimes!("recovery: staged seal aborted by the leader");
+        } else {
+            pacsvault_model::sometimes!("recovery: staged seal confirmed by the leader");
+        }
+        tracing::info!(instance = %seal.instance, ?shards, ?verdict, "settles a write that its writer left behind");
+        Some(Command::Settle(Settle { key: seal.key.clone(), instance: seal.instance, verdict }))
+    }
+
+    async fn holding(&self, record: &SealedInstance, shard: ShardIndex, volume: VolumeId) -> Holding {
+        let target = self.parts.replica.layout().and_then(|layout| target_of(&layout, layout.node_of(volume)?.id));
+        let Some(target) = target else { return Holding::Unheard };
+        let shards = vec![ShardId { instance: record.seal.instance, stripe: StripeIndex(0), shard }];
+        match self.parts.peer.ask(&target, VerifyShards { volume, shards }, ANSWER_WITHIN).await.as_deref() {
+            Ok([ShardProof::Sound(root)]) if *root == record.seal.stripes[0].shard_root => Holding::Sound,
+            Ok([ShardProof::Sound(_) | ShardProof::Damaged(_)]) => Holding::Damaged,
+            Ok([ShardProof::Missing]) => Holding::Missing,
+            Ok(_) | Err(_) => Holding::Unheard,
+        }
+    }
+}
