@@ -5,7 +5,7 @@
 //!
 //! **Invariants.** An id names and decides nothing. Tasks that outlive their request follow no trail.
 
-use std::{cell::RefCell, pin::pin, sync::OnceLock};
+use std::{cell::RefCell, sync::OnceLock};
 
 pub use pacsvault_model::origin::RequestId;
 
@@ -72,9 +72,10 @@ impl Trail {
     }
 
     /// `task`, done on this trail, wherever it runs.
-    pub async fn follow<F: Future>(self, task: F) -> F::Output {
-        let mut task = pin!(task);
-        std::future::poll_fn(|cx| self.enter(|| task.as_mut().poll(cx))).await
+    pub fn follow<F: Future>(self, task: F) -> impl Future<Output = F::Output> {
+        // A request's state has many KiB. Pinned in place it would be there twice, and be copied at each step of spawning.
+        let mut task = Box::pin(task);
+        std::future::poll_fn(move |cx| self.enter(|| task.as_mut().poll(cx)))
     }
 }
 

@@ -14,6 +14,7 @@
 pub mod archive;
 pub mod call;
 pub mod client;
+mod cork;
 pub mod dispatch;
 pub mod fault;
 pub mod frames;

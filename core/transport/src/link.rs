@@ -47,6 +47,7 @@ use tonic::Status;
 
 use crate::{
     call::REQUEST_ID,
+    cork::Corked,
     fault::{BROKEN, TRUST, UNREACHABLE},
     frames::Payload,
     limits,
@@ -244,7 +245,7 @@ impl Link {
             .keep_alive_interval(limits::KEEPALIVE_INTERVAL)
             .keep_alive_timeout(limits::KEEPALIVE_TIMEOUT)
             .keep_alive_while_idle(true);
-        let handshake = builder.handshake::<_, Sent>(TokioIo::new(stream)).await;
+        let handshake = builder.handshake::<_, Sent>(TokioIo::new(Corked::new(stream))).await;
         let (sender, connection) = handshake.map_err(|error| Fault::new(Class::Retry, UNREACHABLE, chain(&error)))?;
         let life = Arc::new(Life::default());
         let (watched, address) = (life.clone(), self.address.clone());

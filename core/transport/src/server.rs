@@ -43,6 +43,7 @@ use tonic::service::Routes;
 
 use crate::{
     archive::ArchiveService,
+    cork::Corked,
     dispatch::{Shared, answer},
     fault::{OVERLOAD, status_of},
     limits,
@@ -406,7 +407,7 @@ async fn serve_calls(met: Met, shared: Arc<Shared>, counters: &Counters, mut sto
         .auto_date_header(false)
         .keep_alive_interval(limits::KEEPALIVE_INTERVAL_SERVER)
         .keep_alive_timeout(limits::KEEPALIVE_TIMEOUT);
-    let mut connection = std::pin::pin!(builder.serve_connection(TokioIo::new(stream), service));
+    let mut connection = std::pin::pin!(builder.serve_connection(TokioIo::new(Corked::new(stream)), service));
     let mut idle = std::pin::pin!(sleep(limits::IDLE_TIMEOUT));
     let mut leaving = false;
     let ended = loop {

@@ -89,6 +89,9 @@ fn settings(options: &Options) -> rocksdb::Options {
     settings.set_block_based_table_factory(&table);
     settings.set_compression_type(DBCompressionType::Lz4);
     settings.set_write_buffer_size(options.write_buffer_bytes);
+    // Most of what a seal looks up is not there.
+    settings.set_memtable_whole_key_filtering(true);
+    settings.set_memtable_prefix_bloom_ratio(0.02);
     settings.set_paranoid_checks(true);
     // One at a time and in order, as the first invariant of this crate needs it.
     settings.set_unordered_write(false);

@@ -41,11 +41,12 @@ pub struct Front(pub Arc<Node>);
 impl Service for Front {
     fn handle(&self, caller: Principal, request: Request) -> BoxFuture<'static, Result<Reply, Fault>> {
         let node = self.0.clone();
-        Box::pin(async move { node.answer(caller, request).await })
+        Box::pin(node.answer(caller, request))
     }
 }
 
 impl Node {
+    /// Rare requests with much state are boxed, or each shard would carry room for them.
     async fn answer(self: Arc<Self>, caller: Principal, request: Request) -> Result<Reply, Fault> {
         // What another node asks for was passed on by it, and is never passed on again: there are no circles.
         let forwarded = matches!(&caller, Principal::Node(name) if *name != self.identity.name);
@@ -73,14 +74,14 @@ impl Node {
                     let text = format!("the certificate names node {name}, the request node {}", join.name);
                     Err(Fault::new(Class::Reject, "PV-JOIN-REFUSED", text))
                 }
-                _ => self.admit(caller, join).await.map(Reply::Join),
+                _ => Box::pin(self.admit(caller, join)).await.map(Reply::Join),
             },
             Request::JoinVia(JoinVia { seeds }) => {
-                self.join_via(&seeds).await.map(|id| Reply::JoinVia(self.joined(id)))
+                Box::pin(self.join_via(&seeds)).await.map(|id| Reply::JoinVia(self.joined(id)))
             }
             Request::InitCluster(InitCluster { profiles, asked_at }) => {
                 self.check_clock(asked_at)?;
-                self.found(caller, &profiles).await.map(|id| Reply::InitCluster(self.joined(id)))
+                Box::pin(self.found(caller, &profiles)).await.map(|id| Reply::InitCluster(self.joined(id)))
             }
             Request::Status => Ok(Reply::Status(Box::new(self.status()))),
             Request::TransferLeader(TransferLeader { to }) => {
@@ -90,7 +91,7 @@ impl Node {
                 self.check_sender(&caller, &beat)?;
                 self.healing()?.heartbeat(*beat).await.map(|()| Reply::Heartbeat(Accepted))
             }
-            Request::Repair(task) => self.healing()?.repair(*task).await.map(Reply::Repair),
+            Request::Repair(task) => Box::pin(self.healing()?.repair(*task)).await.map(Reply::Repair),
             Request::Health => {
                 let healer = self.healing()?;
                 let health = if forwarded { healer.health_here().await? } else { healer.health().await? };
