@@ -4,7 +4,9 @@ use futures::{StreamExt, stream};
 use pacsvault_coordinator::{Coordinator, GetQuery, PutHeader, ShardCheck};
 use pacsvault_model::{
     catalog::SealedInstance,
+    encryption::content_bytes,
     ids::{ObjectKey, VersionNumber},
+    limits::STRIPE_BYTES_MAX,
     receipt::Receipt,
 };
 use pacsvault_ports::{
@@ -60,7 +62,10 @@ impl Content for Direct {
     ) -> BoxFuture<'a, Result<Acked, Fault>> {
         Box::pin(async move {
             let mut upload = self.0.begin_put(header);
-            let (mut pieces, mut sent) = (source.pieces(PIECE_BYTES), 0);
+            // What is in memory goes in whole stripes, which are not copied.
+            let piece_bytes =
+                if matches!(source, Source::Bytes(_)) { content_bytes(STRIPE_BYTES_MAX) } else { PIECE_BYTES };
+            let (mut pieces, mut sent) = (source.pieces(piece_bytes), 0);
             while let Some(piece) = pieces.next().await {
                 let piece = piece?;
                 sent += piece.len() as u64;

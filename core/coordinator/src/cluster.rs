@@ -9,9 +9,9 @@ use std::{
 
 use crate::{
     Options,
+    distance::Distances,
     memory::{Memory, ReadHold},
     own::OwnWrites,
-    staged::Holders,
     suspects::Suspects,
 };
 use pacsvault_model::{
@@ -39,7 +39,9 @@ pub struct Known {
     refreshing: bool,
     own: OwnWrites,
     pub suspects: Suspects,
-    pub holders: Holders,
+    pub distances: Distances,
+    /// Of each volume, as it told with a durable shard.
+    pub epochs: BTreeMap<VolumeId, u64>,
     latencies: BTreeMap<NodeId, Vec<Duration>>,
     /// Who answered last.
     pub preferred: Option<Target>,
@@ -234,6 +236,7 @@ impl Cluster {
     /// Notes how long a shard read of a node took.
     pub fn note_latency(&self, node: NodeId, took: Duration) {
         let mut known = self.known();
+        known.distances.answered(node, took);
         let latencies = known.latencies.entry(node).or_default();
         if latencies.len() == LATENCIES_MAX {
             latencies.remove(0);

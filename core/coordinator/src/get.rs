@@ -1,6 +1,6 @@
 //! One download: stripes fetched ahead of the reader, bytes out in order.
 //!
-//! **Invariants.** At most [`PARTS_AHEAD`] parts are fetched beyond the one being read. Bytes hold memory from before
+//! **Invariants.** At most a window of parts ([`crate::distance`]) is fetched beyond the one being read. Bytes hold memory from before
 //! they are asked for until the reader took them; a download waits for memory only while it holds none. Every byte was opened with
 //! the key of this content, at its place: what is changed, moved or cut off ends in an error.
 //!
@@ -36,8 +36,6 @@ use crate::{
     opener::{Opener, frames_of},
 };
 
-/// Parts fetched ahead: one on its way while one is read.
-const PARTS_AHEAD: usize = 2;
 /// Longest piece handed out: what a reader that pauses keeps in any case, where it copies pieces as gRPC does.
 const PIECE_BYTES_MAX: usize = 256 << 10;
 /// Smallest part fetched for a slow reader: one piece.
@@ -296,7 +294,8 @@ impl Download {
     }
 
     fn fetch_ahead(&mut self) {
-        while self.ahead.len() < PARTS_AHEAD {
+        let window = self.cluster.known().distances.window();
+        while self.ahead.len() < window {
             let Some(part) = self.next_part() else { return };
             let Some(hold) = self.cluster.memory.try_read(self.cost(&part)) else { return };
             self.begin(part, hold);

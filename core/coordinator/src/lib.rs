@@ -21,6 +21,7 @@
 mod ask;
 mod cluster;
 mod copy;
+mod distance;
 mod fetch;
 mod get;
 mod lookup;
@@ -84,7 +85,7 @@ pub struct Options {
     /// Own site: its shards are read first, its nodes asked first.
     pub site: Option<SiteName>,
     /// Bytes of stripe buffers that all transfers of this coordinator may hold, half of them for reads. One upload needs
-    /// up to three stripes with parity.
+    /// up to three stripes with parity, between far sites up to six.
     pub stripe_memory_bytes: u64,
     /// A transfer that has no memory after this long is refused with `PV-OVERLOAD`. Short where callers can turn to another
     /// process. An upload that has begun waits for its turn.

@@ -1,6 +1,6 @@
 //! One upload: bytes in, stripes out, a seal at the end.
 //!
-//! **Invariants.** At most [`STRIPES_IN_FLIGHT`] stripes are on their way besides the one being filled. The one being filled
+//! **Invariants.** At most a window of stripes ([`crate::distance`]) is under way besides the one being filled. The one being filled
 //! holds memory for the bytes that came, not for those that may come; one on its way holds its share until the last call
 //! about it ended, stragglers included. Stripes are sealed in content order. The content
 //! digest covers exactly the bytes given to [`Upload::write`]. A stripe is encrypted before it is coded, and each attempt has a key of
@@ -35,8 +35,6 @@ use crate::{
     stripe::{self, Demand, Prepared, Written},
 };
 
-/// Stripes of one upload that may be on their way at once: one is encoded while the one before it is made durable.
-const STRIPES_IN_FLIGHT: usize = 2;
 /// Stripes up to this size are encoded inline: 256 KiB takes about 0.2 ms, less than a hand-over to another thread.
 const INLINE_BYTES_MAX: usize = 1 << 20;
 
@@ -384,7 +382,8 @@ impl Upload {
             return Err(Fault::new(Class::Reject, "PV-TOO-LARGE", text));
         }
         let Plan { profile, coder, form, .. } = self.plan().await?;
-        while self.in_flight.len() >= STRIPES_IN_FLIGHT {
+        let window = self.coordinator.cluster.known().distances.window();
+        while self.in_flight.len() >= window {
             self.await_oldest().await?;
         }
         let stripe = StripeIndex(self.next_stripe);

@@ -5,7 +5,7 @@
 //! - Else it is sealed like any other write. A stage is withdrawn only once that is certain.
 //! - While a stage may stand, no failure is definite: the leader may confirm it.
 
-use std::{collections::BTreeMap, pin::pin, time::Duration};
+use std::{pin::pin, time::Duration};
 
 use futures::future::join;
 use pacsvault_model::{
@@ -13,9 +13,7 @@ use pacsvault_model::{
         Command, Outcome, Seal, StripeSeal,
         staged::{STAGING_VERSION, Settle, Verdict},
     },
-    ids::{NodeId, VolumeId},
     layout::Layout,
-    shard::DurableShard,
     wire::Proposal,
 };
 use pacsvault_ports::{
@@ -35,44 +33,18 @@ use crate::{
 const STRIPE_BYTES_MAX: u64 = 4 << 20;
 /// A stage whose shards take longer is withdrawn. Readers wait for it, and soon the leader would settle it without the slow ones.
 const SHARDS_WITHIN: Duration = Duration::from_millis(750);
-/// Fewer answers of a node tell more of its connections and its load than of its distance.
-const ANSWERS_MIN: u64 = 8;
-
-/// What answers to earlier shards have told.
-#[derive(Default)]
-pub struct Holders {
-    epochs: BTreeMap<VolumeId, u64>,
-    /// The fastest answer of each node, and how many there were.
-    fastest: BTreeMap<NodeId, (Duration, u64)>,
-}
-
-impl Holders {
-    /// `node` took so long to make a shard durable.
-    pub fn answered(&mut self, node: NodeId, durable: &DurableShard, took: Duration) {
-        self.epochs.insert(durable.volume, durable.epoch);
-        let (fastest, answers) = self.fastest.entry(node).or_insert((took, 0));
-        (*fastest, *answers) = (took.min(*fastest), *answers + 1);
-    }
-
-    /// By how much the farthest of `nodes` is slower than the nearest.
-    fn spread(&self, nodes: impl Iterator<Item = NodeId> + Clone) -> Duration {
-        let known = nodes.filter_map(|node| self.fastest.get(&node)).filter(|(_, answers)| *answers >= ANSWERS_MIN);
-        let times = known.map(|(fastest, _)| *fastest);
-        times.clone().max().unwrap_or_default().saturating_sub(times.min().unwrap_or_default())
-    }
-}
 
 impl Cluster {
     /// What must become of the only stripe of a write to be acknowledged by its stage; `None` where that would not pay.
     pub fn worth_staging(&self, layout: &Layout, stripe: StripeSeal) -> Option<Written> {
-        let holders = &self.known().holders;
+        let known = self.known();
         let nodes = stripe.placement.iter().filter_map(|volume| Some(layout.node_of(*volume)?.id));
-        let pays = stripe.stripe_bytes <= STRIPE_BYTES_MAX && holders.spread(nodes) >= self.options.stage_beyond;
+        let pays =
+            stripe.stripe_bytes <= STRIPE_BYTES_MAX && known.distances.spread(nodes) >= self.options.stage_beyond;
         if !pays || layout.format < STAGING_VERSION {
             return None;
         }
-        let epochs =
-            stripe.placement.iter().map(|volume| holders.epochs.get(volume).copied()).collect::<Option<_>>()?;
+        let epochs = stripe.placement.iter().map(|volume| known.epochs.get(volume).copied()).collect::<Option<_>>()?;
         Some(Written { stripe, epochs })
     }
 }

@@ -312,7 +312,9 @@ async fn put_shard(
     let put = Box::new(PutShard { volume, header, data, repair: false });
     let durable = cluster.peer.ask(&target_of(node), put, cluster.options.shard_deadline).await?;
     if (durable.id, durable.volume, durable.digest) == expected {
-        cluster.known().holders.answered(node.id, &durable, cluster.env.now().0.saturating_sub(began));
+        let mut known = cluster.known();
+        known.epochs.insert(volume, durable.epoch);
+        known.distances.answered(node.id, cluster.env.now().0.saturating_sub(began));
         return Ok(durable);
     }
     Err(Fault::new(Class::Corrupt, "PV-WRONG-SHARD", format!("{} confirmed another shard", node.name)))
