@@ -2,7 +2,10 @@
 //!
 //! **Invariants.** Clients stop at the end of the run, not at the first error.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, Weak},
+    time::Duration,
+};
 
 use bytes::Bytes;
 use futures::{
@@ -26,7 +29,7 @@ use crate::{
         work::Work,
     },
     cluster::{
-        ClientAt,
+        ClientAt, Cluster,
         machine::{HEALTHY_MICROS, draw_skew},
     },
     env::{SimEnv, WorkSpeed},
@@ -50,16 +53,28 @@ const STAGING_PER_MILLE: u64 = 750;
 /// Share of clients that leave their staged seals to the leader, in 1,000.
 const UNSETTLING_PER_MILLE: u64 = 300;
 
-/// Loses each word that would settle a staged seal, as the death of a client at that moment does.
-struct NeverSettles(Arc<dyn Peer>);
+/// While faults last, loses what a client does not send any more that dies in the middle of a write: each word that would settle a
+/// staged seal, and of one attempt in four any of the shards.
+struct Unfinished {
+    peer: Arc<dyn Peer>,
+    cluster: Weak<Cluster>,
+}
 
-impl Peer for NeverSettles {
+impl Peer for Unfinished {
     fn call(&self, target: &Target, request: Request, deadline: Duration) -> BoxFuture<'static, Result<Reply, Fault>> {
-        if matches!(&request, Request::Propose(proposal) if proposal.iter().any(|one| matches!(one, Command::Settle(_))))
-        {
-            return Box::pin(async { Err(Fault::new(Class::Reject, "PV-DENIED", "this client settles nothing")) });
+        let is_lost = match &request {
+            Request::Propose(proposal) => proposal.iter().any(|command| matches!(command, Command::Settle(_))),
+            Request::PutShard(put) => {
+                let [.., attempt, shards] = put.header.id.instance.0;
+                attempt % 4 == 0 && shards.rotate_right(put.header.id.shard.0.into()) % 2 == 0
+            }
+            _ => false,
+        };
+        if is_lost && self.cluster.upgrade().is_some_and(|cluster| cluster.faults_last()) {
+            // Of a class that is held against no node.
+            return Box::pin(async { Err(Fault::new(Class::NotFound, "PV-STOPPING", "it was not sent")) });
         }
-        self.0.call(target, request, deadline)
+        self.peer.call(target, request, deadline)
     }
 }
 
@@ -134,7 +149,7 @@ impl Client {
         self.env = Some(env.clone());
         let mut peer: Arc<dyn Peer> = cluster.net.peer(self.host, self.life, self.principal());
         if !cluster.scenario.is_calm() && self.rng.chance(UNSETTLING_PER_MILLE) {
-            peer = Arc::new(NeverSettles(peer));
+            peer = Arc::new(Unfinished { peer, cluster: Arc::downgrade(cluster) });
         }
         let first = self.rng.index(cluster.count());
         let seeds = (0..cluster.count()).map(|at| cluster.target((at + first) % cluster.count())).collect();
