@@ -351,7 +351,7 @@ pub fn words(kind: &str, request: &Request) -> String {
 fn command(command: &Command) -> String {
     match command {
         Command::Seal(seal) => format!("seal {} as {}", seal.instance, seal.key),
-        Command::Stage(seal) => format!("stage {} as {}", seal.instance, seal.key),
+        Command::Stage(stage) => format!("stage {} as {}", stage.seal.instance, stage.seal.key),
         Command::Settle(settle) => format!("settle {}: {:?}", settle.instance, settle.verdict),
         Command::Delete { key, version } => format!("delete {key} version {:?}", version.map(|version| version.0)),
         Command::Relocate(relocate) => {

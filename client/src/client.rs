@@ -282,7 +282,8 @@ impl Client {
     }
 
     /// Finds studies, series or instances by their attributes, as of all writes of this client or later. Asked for what is linearizable, it
-    /// has what others were told, too; where no leader can be reached for that, it answers without.
+    /// has what others were told, too; where no leader can be reached for that, it answers without, and may lack own writes of the
+    /// last moment before the leader was lost.
     ///
     /// # Errors
     /// `PV-NO-SEARCH` when no node keeps a search database.

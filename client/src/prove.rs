@@ -227,7 +227,7 @@ fn judge(batch: Vec<Wanted>, proofs: Result<Vec<ShardProof>, Fault>) -> Result<V
     let finding = |wanted: &Wanted, proof: ShardProof| match proof {
         ShardProof::Sound(root) if root == wanted.root => ShardFinding::Proven,
         ShardProof::Sound(_) => ShardFinding::Damaged("it belongs to another stripe".to_owned()),
-        ShardProof::Missing => ShardFinding::Damaged("the volume does not have it".to_owned()),
+        ShardProof::Missing(_) => ShardFinding::Damaged("the volume does not have it".to_owned()),
         ShardProof::Damaged(why) => ShardFinding::Damaged(why),
     };
     let judged = batch.into_iter().zip(proofs).map(|(wanted, proof)| {
@@ -264,7 +264,7 @@ mod tests {
         let proofs = vec![
             ShardProof::Sound(Digest([1; 32])),
             ShardProof::Sound(Digest([2; 32])),
-            ShardProof::Missing,
+            ShardProof::Missing(7),
             ShardProof::Damaged("chunk 1".to_owned()),
         ];
         let batch = || (0..4).map(|_| wanted_of(1)).collect::<Vec<_>>();

@@ -138,5 +138,6 @@ async fn serve(config: Config, path: PathBuf) -> anyhow::Result<()> {
         tracing::warn!("some associations did not end in time and are cut off");
     }
     gateway.index.flush(Duration::ZERO).await;
+    gateway.client.coordinator().flush().await;
     Ok(())
 }

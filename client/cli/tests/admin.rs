@@ -222,11 +222,11 @@ impl Scripted {
             && let Some(to) = self.moves_to.lock().expect("no panic").take()
         {
             self.sealed.lock().expect("no panic").seal.stripes[0].placement[1] = to;
-            return ShardProof::Missing;
+            return ShardProof::Missing(7);
         }
         let holder = self.sealed.lock().expect("no panic").seal.stripes[0].placement[usize::from(shard)];
         match (holder == asked, self.damaged.contains(&shard)) {
-            (false, _) => ShardProof::Missing,
+            (false, _) => ShardProof::Missing(7),
             (true, true) => ShardProof::Damaged("chunk 0 fails its checksum".to_owned()),
             (true, false) => ShardProof::Sound(Digest([7; 32])),
         }

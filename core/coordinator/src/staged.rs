@@ -11,7 +11,7 @@ use futures::future::join;
 use pacsvault_model::{
     catalog::{
         Command, Outcome, Seal, StripeSeal,
-        staged::{STAGING_VERSION, Settle, Verdict},
+        staged::{STAGING_VERSION, Settle, Stage, Verdict},
     },
     layout::Layout,
     wire::Proposal,
@@ -32,7 +32,7 @@ use crate::{
 /// A longer stripe needs more time for its bytes than for a round trip.
 const STRIPE_BYTES_MAX: u64 = 4 << 20;
 /// A stage whose shards take longer is withdrawn. Readers wait for it, and soon the leader would settle it without the slow ones.
-const SHARDS_WITHIN: Duration = Duration::from_millis(750);
+const SHARDS_WITHIN: Duration = Duration::from_millis(700);
 
 impl Cluster {
     /// What must become of the only stripe of a write to be acknowledged by its stage; `None` where that would not pay.
@@ -59,7 +59,8 @@ impl Coordinator {
         writing: impl Future<Output = Result<Written, Fault>> + Send,
     ) -> Result<Stored, Fault> {
         let mut writing = pin!(writing);
-        let staging = self.cluster.ask_told(Proposal::new(self.origin(), [Command::Stage(Box::new(seal.clone()))]));
+        let stage = Stage { seal: seal.clone(), epochs: expected.epochs.clone() };
+        let staging = self.cluster.ask_told(Proposal::new(self.origin(), [Command::Stage(Box::new(stage))]));
         let (answer, written) = join(staging, timeout(self.cluster.env.as_ref(), SHARDS_WITHIN, &mut writing)).await;
         let Answer { mut reply, doubtful } = answer?;
         let is_as_expected = matches!(&written, Some(Ok(written)) if *written == expected);
@@ -73,17 +74,24 @@ impl Coordinator {
         };
         // A seal takes the place of its stage, so one that can follow at once needs no withdrawal.
         if stands && !matches!(written, Some(Ok(_))) {
-            pacsvault_model::sometimes!("recovery: staged seal withdrawn by its writer");
-            stands = !matches!(self.propose(settle(&seal, Verdict::Abort)).await.as_deref(), Ok([Outcome::Done]));
+            stands = !self.withdraw(&seal).await;
         }
         let sealing = async {
             let written = if let Some(written) = written { written } else { writing.await };
-            self.seal(Seal { stripes: vec![written?.stripe], ..seal }, layout).await
+            self.seal(Seal { stripes: vec![written?.stripe], ..seal.clone() }, layout).await
         };
-        let is_definite = |fault: &Fault| fault.class != Class::Unknown;
-        sealing
-            .await
-            .map_err(|fault| if (stands || doubtful) && is_definite(&fault) { in_doubt(&fault) } else { fault })
+        match sealing.await {
+            Err(fault) if fault.class != Class::Unknown && ((stands && !self.withdraw(&seal).await) || doubtful) => {
+                Err(in_doubt(&fault))
+            }
+            told => told,
+        }
+    }
+
+    /// True when the stage stood, and stands no more.
+    async fn withdraw(&self, seal: &Seal) -> bool {
+        pacsvault_model::sometimes!("recovery: staged seal withdrawn by its writer");
+        matches!(self.propose(settle(seal, Verdict::Abort)).await.as_deref(), Ok([Outcome::Done]))
     }
 
     /// In the background. If it fails, the leader finds the shards and does it.

@@ -18,7 +18,7 @@ const KEY: &str = "main/1.2/1.3/1.4";
 const WHOLE: Verdict = Verdict::Confirm { persisted: ALL, unheard: 0 };
 
 fn stage() -> Command {
-    Command::Stage(Box::new(seal(KEY, "abcd", instance(START, 1))))
+    catalog_support::stage(KEY, instance(START, 1))
 }
 
 fn settle(verdict: Verdict) -> Command {
@@ -49,6 +49,8 @@ fn a_staged_seal_holds_its_key_and_becomes_the_record_of_its_receipt_whatever_wa
     for command in [other, Command::Delete { key: key(KEY), version: None }] {
         assert_eq!(replica.refused(START, command), Rejection::Unsettled);
     }
+    let removal = replica.refused(START, Command::SetNodeState { node: NodeId(6), state: NodeState::Removed });
+    assert!(removal.to_string().contains("still holds 1 shards"), "{removal}");
     let stranger = Origin { principal: Principal::Gateway("other".to_owned()), ..origin() };
     let outcomes = replica.propose(START, Proposal::new(stranger, [settle(Verdict::Abort)]));
     assert!(matches!(outcomes[..], [Outcome::Rejected(Rejection::NotAllowed(_))]));
@@ -86,12 +88,14 @@ fn shards_whose_holders_were_not_heard_do_not_count_and_are_not_forgotten() {
 /// The model has the code 2+1.
 const DATA: usize = 2;
 const HOLDERS: usize = 3;
+/// The epoch of every later life.
+const RESTARTED: u64 = 1 << 50;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Holder {
     has: Holding,
-    /// Its epoch is another than the writer knew.
-    moved_on: bool,
+    /// The writer knew 0.
+    epoch: u64,
     /// The writer was told that the shard is durable in the epoch that it knew.
     vouched: bool,
     /// What it last said to a leader. Leaders may come and go, and decide on answers of any age.
@@ -109,7 +113,7 @@ struct World {
 #[derive(Clone, Copy)]
 struct Rules {
     has_epochs: bool,
-    /// The first disk may lose what it had synced, without a trace. Then the others are sound and answer: one failure is the contract.
+    /// At a restart the first disk may lose what it had synced, without a trace. Then the others do not rot.
     forgets: bool,
 }
 
@@ -117,18 +121,19 @@ impl World {
     fn next(self, Rules { has_epochs, forgets }: Rules) -> Vec<Self> {
         let mut next = Vec::new();
         for (at, holder) in self.holders.into_iter().enumerate() {
-            let Holder { has, moved_on, vouched, .. } = holder;
+            let Holder { has, epoch, vouched, .. } = holder;
+            let said = if has == Holding::Missing { Holding::missing(0, epoch | 1) } else { has };
             let mut steps = vec![
                 // Its shard arrives, perhaps once more; the answer arrives, or is lost.
-                Holder { has: Holding::Sound, vouched: vouched || !moved_on, ..holder },
+                Holder { has: Holding::Sound, vouched: vouched || epoch == 0, ..holder },
                 Holder { has: Holding::Sound, ..holder },
                 // It restarts. It is asked. A new leader has not asked it yet.
-                Holder { moved_on: true, ..holder },
-                Holder { said: has, moved_on: moved_on || (has_epochs && has == Holding::Missing), ..holder },
+                Holder { epoch: RESTARTED, ..holder },
+                Holder { said, epoch: epoch | u64::from(has_epochs && has == Holding::Missing), ..holder },
                 Holder { said: Holding::Unheard, ..holder },
             ];
             steps.extend((has == Holding::Sound && !forgets).then_some(Holder { has: Holding::Damaged, ..holder }));
-            steps.extend((forgets && at == 0).then_some(Holder { has: Holding::Missing, ..holder }));
+            steps.extend((forgets && at == 0).then_some(Holder { has: Holding::Missing, epoch: RESTARTED, ..holder }));
             next.extend(steps.into_iter().map(|step| {
                 let mut world = self;
                 world.holders[at] = step;
@@ -136,16 +141,14 @@ impl World {
             }));
         }
         let said = self.holders.map(|holder| holder.said);
-        if !(forgets && said[1..].contains(&Holding::Unheard)) {
-            next.push(Self { settled: self.settled.or(verdict(&said, DATA)), ..self });
-        }
+        next.push(Self { settled: self.settled.or(verdict(&said, DATA)), ..self });
         next
     }
 
     /// An acknowledged write is aborted; or the leader waits, though no more holders have failed than the code allows.
     fn is_wrong(&self) -> bool {
         let said = self.holders.map(|holder| holder.said);
-        let failed = said.iter().filter(|said| matches!(said, Holding::Unheard | Holding::Damaged)).count();
+        let failed = said.iter().filter(|said| !matches!(said, Holding::Sound | Holding::Missing)).count();
         let is_lost = self.holders.iter().all(|holder| holder.vouched) && self.settled == Some(Verdict::Abort);
         is_lost || (failed <= HOLDERS - DATA && verdict(&said, DATA).is_none())
     }
@@ -153,7 +156,7 @@ impl World {
 
 /// Searches all states that can be reached.
 fn wrong_state(rules: Rules) -> Option<World> {
-    let holder = Holder { has: Holding::Missing, moved_on: false, vouched: false, said: Holding::Unheard };
+    let holder = Holder { has: Holding::Missing, epoch: 0, vouched: false, said: Holding::Unheard };
     let (mut open, mut seen) = (vec![World { holders: [holder; HOLDERS], settled: None }], BTreeSet::new());
     while let Some(world) = open.pop() {
         open.extend(world.next(rules).into_iter().filter(|next| seen.insert(*next)));

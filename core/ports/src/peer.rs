@@ -365,8 +365,8 @@ pub struct VerifyShards {
 pub enum ShardProof {
     /// It is sound and belongs to the stripe with this root.
     Sound(Digest),
-    /// It is not there.
-    Missing,
+    /// It is not there, in this [`DurableShard::epoch`] of the volume.
+    Missing(u64),
     /// It is there and damaged: where, in words.
     Damaged(String),
 }

@@ -527,10 +527,10 @@ impl From<&ShardProof> for v1::ShardProof {
     fn from(proof: &ShardProof) -> Self {
         let found = match proof {
             ShardProof::Sound(root) => v1::shard_proof::Found::Sound(raw(&root.0)),
-            ShardProof::Missing => v1::shard_proof::Found::Missing(true),
+            ShardProof::Missing(_) => v1::shard_proof::Found::Missing(true),
             ShardProof::Damaged(why) => v1::shard_proof::Found::Damaged(why.clone()),
         };
-        Self { found: Some(found) }
+        Self { found: Some(found), epoch: if let ShardProof::Missing(epoch) = proof { *epoch } else { 0 } }
     }
 }
 
@@ -539,7 +539,7 @@ impl TryFrom<v1::ShardProof> for ShardProof {
     fn try_from(message: v1::ShardProof) -> Parsed<Self> {
         Ok(match required("found", message.found)? {
             v1::shard_proof::Found::Sound(root) => Self::Sound(Digest(fixed("sound", &root)?)),
-            v1::shard_proof::Found::Missing(true) => Self::Missing,
+            v1::shard_proof::Found::Missing(true) => Self::Missing(message.epoch),
             v1::shard_proof::Found::Missing(false) => return Err(Invalid::new("missing", "must be true when set")),
             v1::shard_proof::Found::Damaged(why) => Self::Damaged(why),
         })

@@ -16,7 +16,7 @@
 //! where a stripe has been brought to) is not taken from people: a slip there would count shards that are not there.
 
 use pacsvault_model::{
-    catalog::Command,
+    catalog::{Command, Seal},
     layout::{NodeState, VolumeState},
     wire::EncodedCommand,
 };
@@ -140,12 +140,14 @@ fn check_operator(name: &str, command: &Command) -> Result<(), Fault> {
 
 /// Refuses what the gateway `name` may not propose.
 fn check_gateway(name: &str, command: &Command) -> Result<(), Fault> {
+    let is_own = |seal: &Seal| match seal.coordinator == name {
+        true => Ok(()),
+        false => Err(denied(format!("gateway {name} may not seal in the name of {:?}", seal.coordinator))),
+    };
     match command {
         Command::Delete { .. } | Command::Settle(_) => Ok(()),
-        Command::Seal(seal) | Command::Stage(seal) if seal.coordinator != name => {
-            Err(denied(format!("gateway {name} may not seal in the name of {:?}", seal.coordinator)))
-        }
-        Command::Seal(_) | Command::Stage(_) => Ok(()),
+        Command::Seal(seal) => is_own(seal),
+        Command::Stage(stage) => is_own(&stage.seal),
         // Refused until someone decides otherwise, also what a later version adds.
         _ => Err(denied(format!(
             "gateway {name} may seal and delete only; for other changes a certificate of role operator is needed"
@@ -160,10 +162,7 @@ fn denied(text: String) -> Fault {
 #[cfg(test)]
 mod tests {
     use pacsvault_model::{
-        catalog::{
-            Seal,
-            command::{DrainTarget, Relocate, StripeSeal},
-        },
+        catalog::command::{DrainTarget, Relocate, StripeSeal},
         encryption::Encryption,
         ids::{
             ClusterId, Digest, InstanceId, LayoutVersion, LogIndex, NodeId, ShardIndex, StripeIndex, VolumeId,

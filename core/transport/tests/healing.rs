@@ -123,7 +123,7 @@ async fn requests_of_healing_arrive_as_sent_and_replies_come_back() {
             Reply::MayStop(back) => assert_eq!(back, MayStop::NotYet("b1 waits for a1".to_owned())),
             Reply::VerifyShards(proofs) => {
                 let damaged = ShardProof::Damaged("chunk 3".to_owned());
-                assert_eq!(proofs, [ShardProof::Sound(Digest([7; 32])), ShardProof::Missing, damaged]);
+                assert_eq!(proofs, [ShardProof::Sound(Digest([7; 32])), ShardProof::Missing(7), damaged]);
             }
             other => panic!("{text} was answered with {other:?}"),
         }

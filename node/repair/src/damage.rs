@@ -43,7 +43,7 @@ const RETRY_AFTER: Duration = Duration::from_secs(2);
 pub async fn proof(volume: &Volume, id: ShardId) -> Result<ShardProof, Error> {
     match volume.verify(id).await {
         Ok(verified) => Ok(ShardProof::Sound(verified.root)),
-        Err(Error::NotFound { .. }) => Ok(ShardProof::Missing),
+        Err(Error::NotFound { .. }) => Ok(ShardProof::Missing(volume.store().epoch())),
         Err(error @ (Error::Corrupt { .. } | Error::Read { .. })) => {
             Ok(ShardProof::Damaged(Fault::from(error).message))
         }
@@ -67,7 +67,7 @@ pub(crate) fn belongs(sealed: &SealedInstance, id: ShardId, proof: &ShardProof) 
     match (stripe, proof) {
         (Some(stripe), ShardProof::Sound(root)) => stripe.shard_root == *root,
         (None, ShardProof::Sound(_)) => true,
-        (_, ShardProof::Missing | ShardProof::Damaged(_)) => false,
+        (_, ShardProof::Missing(_) | ShardProof::Damaged(_)) => false,
     }
 }
 

@@ -205,7 +205,7 @@ impl Scrub<'_> {
         let sound = match (&sealed, &proof) {
             (Some(sealed), proof) => belongs(sealed, shard, proof),
             (None, ShardProof::Sound(_)) => true,
-            (None, ShardProof::Missing | ShardProof::Damaged(_)) => false,
+            (None, ShardProof::Missing(_) | ShardProof::Damaged(_)) => false,
         };
         if !sound {
             pacsvault_model::sometimes!("recovery: scrub found damage");

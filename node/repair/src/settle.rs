@@ -7,8 +7,8 @@ use std::{collections::BTreeMap, time::Duration};
 use futures::future::join_all;
 use pacsvault_model::{
     catalog::{
-        Command, SealedInstance,
-        staged::{Holding, Settle, Verdict, verdict},
+        Command,
+        staged::{Holding, Settle, StagedSeal, Verdict, verdict},
     },
     ids::{InstanceId, ShardIndex, StripeIndex, VolumeId},
     shard::ShardId,
@@ -18,10 +18,10 @@ use pacsvault_ports::peer::{PeerExt, ShardProof, VerifyShards};
 use crate::{Healer, leader::target_of};
 
 /// Between two looks at what is staged.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const LOOK_EVERY: Duration = Duration::from_millis(500);
 /// A coordinator that lives has settled its seal by then.
-const LEFT_AFTER: Duration = Duration::from_millis(1_500);
-/// How long a holder has to prove its shard.
+const LEFT_AFTER: Duration = Duration::from_secs(1);
+/// How long a holder has to prove its shard. All three together are less than a search waits for a leader.
 const ANSWER_WITHIN: Duration = Duration::from_secs(1);
 /// Searches wait for a staged seal. So one whose holders stay away is kept after this long, and counts as endangered like any version.
 const KEPT_AFTER: Duration = Duration::from_secs(60);
@@ -35,15 +35,15 @@ impl Healer {
         loop {
             env.sleep(LOOK_EVERY).await;
             let (staged, now) = (replica.staged(), env.now().0);
-            let instances = staged.values().map(|record| record.seal.instance);
+            let instances = staged.values().map(|staged| staged.record.seal.instance);
             seen = instances.map(|instance| (instance, seen.get(&instance).copied().unwrap_or(now))).collect();
             let status = (!staged.is_empty()).then(|| replica.status());
             let leads = status.is_some_and(|status| status.present_leader() == Some(status.node));
             leads_since = leads.then(|| leads_since.unwrap_or(now));
             let Some(leads_since) = leads_since else { continue };
-            let since = |record: &SealedInstance| seen[&record.seal.instance];
-            let left = staged.values().filter(|record| now >= since(record) + LEFT_AFTER);
-            let judged = left.map(|record| self.settlement(record, now.saturating_sub(since(record).max(leads_since))));
+            let since = |staged: &StagedSeal| seen[&staged.record.seal.instance];
+            let left = staged.values().filter(|staged| now >= since(staged) + LEFT_AFTER);
+            let judged = left.map(|staged| self.settlement(staged, now.saturating_sub(since(staged).max(leads_since))));
             let commands: Vec<Command> = join_all(judged).await.into_iter().flatten().collect();
             if !commands.is_empty()
                 && let Err(fault) = replica.propose_own_local(commands).await
@@ -53,10 +53,10 @@ impl Healer {
         }
     }
 
-    async fn settlement(&self, record: &SealedInstance, asked_for: Duration) -> Option<Command> {
-        let seal = &record.seal;
+    async fn settlement(&self, staged: &StagedSeal, asked_for: Duration) -> Option<Command> {
+        let seal = &staged.record.seal;
         let homes = (0..).map(ShardIndex).zip(&seal.stripes.first()?.placement);
-        let shards = join_all(homes.map(|(shard, volume)| self.holding(record, shard, *volume))).await;
+        let shards = join_all(homes.map(|(shard, volume)| self.holding(staged, shard, *volume))).await;
         let overdue = || (asked_for >= KEPT_AFTER).then(|| Verdict::keep(&shards));
         let verdict = verdict(&shards, seal.code.data()).or_else(overdue)?;
         if verdict == Verdict::Abort {
@@ -68,14 +68,14 @@ impl Healer {
         Some(Command::Settle(Settle { key: seal.key.clone(), instance: seal.instance, verdict }))
     }
 
-    async fn holding(&self, record: &SealedInstance, shard: ShardIndex, volume: VolumeId) -> Holding {
+    async fn holding(&self, staged: &StagedSeal, shard: ShardIndex, volume: VolumeId) -> Holding {
         let target = self.parts.replica.layout().and_then(|layout| target_of(&layout, layout.node_of(volume)?.id));
         let Some(target) = target else { return Holding::Unheard };
-        let shards = vec![ShardId { instance: record.seal.instance, stripe: StripeIndex(0), shard }];
+        let shards = vec![ShardId { instance: staged.record.seal.instance, stripe: StripeIndex(0), shard }];
         match self.parts.peer.ask(&target, VerifyShards { volume, shards }, ANSWER_WITHIN).await.as_deref() {
-            Ok([ShardProof::Sound(root)]) if *root == record.seal.stripes[0].shard_root => Holding::Sound,
+            Ok([ShardProof::Sound(root)]) if *root == staged.record.seal.stripes[0].shard_root => Holding::Sound,
             Ok([ShardProof::Sound(_) | ShardProof::Damaged(_)]) => Holding::Damaged,
-            Ok([ShardProof::Missing]) => Holding::Missing,
+            Ok([ShardProof::Missing(epoch)]) => Holding::missing(staged.epochs[usize::from(shard.0)], *epoch),
             Ok(_) | Err(_) => Holding::Unheard,
         }
     }

@@ -1,12 +1,12 @@
 //! One function per request: thin, because each module answers its own.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use pacsvault_consensus::Replica;
 use pacsvault_model::{
-    catalog::{Command, Outcome, Rejection, query},
+    catalog::{self, Command, Outcome, Rejection, View, query},
     health::report::Heartbeat,
-    ids::{Digest, LogIndex, NodeId, NodeName, ObjectKey, Term, VolumeId},
+    ids::{Digest, LogIndex, NodeId, NodeName, ObjectKey, Term, Uid, VolumeId},
     layout::NodeState,
     limits::LIST_ROWS_MAX,
     shard::ShardId,
@@ -14,6 +14,7 @@ use pacsvault_model::{
 };
 use pacsvault_ports::{
     BoxFuture,
+    env::blocking,
     peer::{
         Accepted, Class, Fault, Find, FindOutdated, Found, Freshness, GetShard, InitCluster, JoinVia, Joined, List,
         Locate, Located, Lookup, NodeStatus, Principal, PutShard, Reply, Request, Scope, Service, ShardProof,
@@ -58,7 +59,7 @@ impl Node {
             Request::List(list) => self.list(list).await,
             Request::Locate(locate) => self.locate(locate).await,
             Request::Find(find) => self.find(*find).await,
-            Request::Outdated(find) => self.outdated(&find),
+            Request::Outdated(find) => self.outdated(find).await,
             Request::Propose(proposal) => self.propose(&caller, proposal).await.map(Reply::Propose),
             Request::Raft(message) => {
                 let from = if let Principal::Node(name) = caller { Some(name) } else { None };
@@ -299,36 +300,35 @@ impl Node {
             Scope::Everything | Scope::Studies => true,
         };
         settled(replica.as_ref(), list.freshness, |key| key.tenant == list.tenant && in_scope(key)).await?;
-        let view = replica.view();
-        let page = query::list(view.as_ref(), &list.tenant, &list.scope, &list.page_token, list.rows_max);
-        page.map(|page| Reply::List(Box::new(page))).map_err(|error| catalog_fault(&error))
+        let page = self.scan(move |view| query::list(view, &list.tenant, &list.scope, &list.page_token, list.rows_max));
+        Ok(Reply::List(Box::new(page.await?)))
     }
 
     async fn locate(&self, locate: Locate) -> Result<Reply, Fault> {
-        let replica = self.member()?;
-        let concerns = |key: &ObjectKey| key.instance().is_some_and(|uid| locate.instances.contains(uid));
-        settled(replica.as_ref(), locate.freshness, concerns).await?;
-        let mut confirmed = locate.freshness == Freshness::Linearizable;
-        let (mut found, mut looked, mut bytes) = (Vec::new(), 0, 0);
-        for uid in &locate.instances {
-            let find =
-                || query::by_uid(replica.view().as_ref(), &locate.tenant, uid).map_err(|error| catalog_fault(&error));
-            let mut instances = find()?;
-            if instances.is_empty() && !confirmed {
-                // As with a lookup: what is not there is said only as of now.
-                settled(replica.as_ref(), Freshness::Linearizable, concerns).await?;
-                confirmed = true;
-                instances = find()?;
+        let (replica, locate) = (self.member()?, Arc::new(locate));
+        let wanted: BTreeSet<&Uid> = locate.instances.iter().collect();
+        let mut freshness = locate.freshness;
+        loop {
+            settled(replica.as_ref(), freshness, |key| key.instance().is_some_and(|uid| wanted.contains(uid))).await?;
+            let locate = locate.clone();
+            let (located, all_found) = self.scan(move |view| located(view, &locate)).await?;
+            // As with a lookup: what is not there is said only as of now.
+            if all_found || freshness == Freshness::Linearizable {
+                return Ok(Reply::Locate(Box::new(located)));
             }
-            bytes +=
-                instances.iter().map(|sealed| RECORD_BYTES + sealed.seal.stripes.len() * STRIPE_BYTES).sum::<usize>();
-            found.append(&mut instances);
-            looked += 1;
-            if bytes > LOCATED_BYTES_MAX {
-                break;
-            }
+            freshness = Freshness::Linearizable;
         }
-        Ok(Reply::Locate(Box::new(Located { found, looked })))
+    }
+
+    /// Reads many rows of the catalog, away from the threads that serve sockets.
+    async fn scan<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(&dyn View) -> Result<T, catalog::Error> + Send + 'static,
+    ) -> Result<T, Fault> {
+        let view = self.member()?.view();
+        let read = blocking(self.env.as_ref(), move || read(view.as_ref())).await;
+        let stopping = || Fault::new(Class::Retry, "PV-STOPPING", "the node is stopping");
+        read.ok_or_else(stopping)?.map_err(|error| catalog_fault(&error))
     }
 
     async fn find(&self, find: Find) -> Result<Reply, Fault> {
@@ -337,15 +337,17 @@ impl Node {
             Fault::new(Class::Retry, "PV-NO-SEARCH", text)
         };
         let (replica, search) = (self.member()?, self.search.get().ok_or_else(none)?);
-        let applied = settled(replica.as_ref(), find.freshness, |key| key.tenant == find.tenant).await?;
+        // Without a leader nothing is settled, and a site that is cut off must still find all else.
+        let is_led = find.freshness == Freshness::Linearizable || replica.status().leaderless.is_none();
+        let applied = settled(replica.as_ref(), find.freshness, |key| is_led && key.tenant == find.tenant).await?;
         // What an entry has staged shows with a later one.
         let at_least = if find.freshness == Freshness::AtLeast(LogIndex(0)) { LogIndex(0) } else { applied };
         search.find(find, at_least).await.map(|page| Reply::Find(Box::new(page)))
     }
 
-    fn outdated(&self, find: &FindOutdated) -> Result<Reply, Fault> {
-        let page = query::outdated(self.member()?.view().as_ref(), find.newest, &find.after);
-        page.map(|page| Reply::Outdated(Box::new(page))).map_err(|error| catalog_fault(&error))
+    async fn outdated(&self, find: FindOutdated) -> Result<Reply, Fault> {
+        let page = self.scan(move |view| query::outdated(view, find.newest, &find.after));
+        Ok(Reply::Outdated(Box::new(page.await?)))
     }
 
     async fn propose(&self, caller: &Principal, proposal: Proposal) -> Result<Vec<Outcome>, Fault> {
@@ -395,6 +397,22 @@ impl Node {
     }
 }
 
+/// As many of the instances as fit an answer, and whether each one that was looked for is there.
+fn located(view: &dyn View, locate: &Locate) -> Result<(Located, bool), catalog::Error> {
+    let (mut found, mut looked, mut bytes, mut all_found) = (Vec::new(), 0, 0, true);
+    for uid in &locate.instances {
+        let mut instances = query::by_uid(view, &locate.tenant, uid)?;
+        all_found &= !instances.is_empty();
+        bytes += instances.iter().map(|sealed| RECORD_BYTES + sealed.seal.stripes.len() * STRIPE_BYTES).sum::<usize>();
+        found.append(&mut instances);
+        looked += 1;
+        if bytes > LOCATED_BYTES_MAX {
+            break;
+        }
+    }
+    Ok((Located { found, looked }, all_found))
+}
+
 /// Waits until the replica is so fresh.
 async fn wait(replica: &dyn Replica, freshness: Freshness) -> Result<LogIndex, Fault> {
     if freshness == Freshness::Linearizable {
@@ -414,7 +432,7 @@ async fn settled(
         Freshness::AtLeast(index) => index,
         Freshness::Linearizable => applied,
     };
-    while replica.staged().iter().any(|(key, staged)| staged.index <= upto && concerns(key)) {
+    while replica.staged().iter().any(|(key, staged)| staged.record.index <= upto && concerns(key)) {
         pacsvault_model::sometimes!("recovery: staged seal waited for");
         applied = replica.wait(Freshness::AtLeast(LogIndex(applied.0 + 1))).await?;
     }
@@ -434,6 +452,6 @@ fn check_led(replica: &dyn Replica) -> Result<(), Fault> {
     }
 }
 
-fn catalog_fault(error: &pacsvault_model::catalog::Error) -> Fault {
+fn catalog_fault(error: &catalog::Error) -> Fault {
     Fault::new(Class::Bug, "PV-CATALOG", format!("the catalog of this node cannot be read: {error}; ask another node"))
 }

@@ -154,7 +154,8 @@ impl Node {
         // Time first: whatever is sealed later is judged by a catalog time at least this late.
         let (time, view) = (replica.catalog_time(), replica.view());
         // Then what is staged, and then the view: a seal that is confirmed meanwhile is in one of the two.
-        let staged: BTreeSet<InstanceId> = replica.staged().values().map(|staged| staged.seal.instance).collect();
+        let staged: BTreeSet<InstanceId> =
+            replica.staged().values().map(|staged| staged.record.seal.instance).collect();
         let judging = move || {
             let settled: Vec<ShardId> =
                 page.iter().copied().filter(|shard| !staged.contains(&shard.instance)).collect();

@@ -467,7 +467,7 @@ async fn a_read_that_meets_damage_reports_it_and_proofs_tell_what_is_there() {
         panic!("not proofs")
     };
     assert!(matches!(proofs[0], ShardProof::Damaged(_)), "{proofs:?}");
-    assert_eq!(proofs[1..], [ShardProof::Sound(self::shards(2).0), ShardProof::Missing]);
+    assert!(matches!(proofs[1..], [ShardProof::Sound(root), ShardProof::Missing(_)] if root == self::shards(2).0));
     bed.ask(Request::ScrubNow(None)).await.unwrap();
     until(|| bed.node.volume_statuses()[0].scrub.verified >= 2).await;
     assert_eq!(bed.ask(Request::ScrubNow(Some(volume(1)))).await.unwrap_err().code, "PV-NO-VOLUME");

@@ -127,7 +127,7 @@ async fn what_is_staged_is_kept_beyond_its_window() {
     let (replica, bed) = member(1, &own).await;
     hold(&own, instance(START, 1)).await;
     replica.apply(START, catalog::upgrade());
-    replica.apply(START, vec![Command::Stage(Box::new(seal("main/1.2/1.3/1.4", "abcd", instance(START, 1))))]);
+    replica.apply(START, vec![catalog::stage("main/1.2/1.3/1.4", instance(START, 1))]);
     replica.apply(START + 2 * WRITE_WINDOW_MILLIS, Vec::new());
     assert_eq!(bed.node.sweep(&own).await, Ok(0));
 }

@@ -363,8 +363,12 @@ impl Store {
 
     /// The word that a shard is durable. It must be in the table.
     pub(crate) fn durable(&self, id: ShardId, digest: Digest) -> DurableShard {
-        let epoch = self.options.life.wrapping_add(self.epoch.load(Ordering::SeqCst));
-        DurableShard { id, volume: self.volume(), digest, epoch }
+        DurableShard { id, volume: self.volume(), digest, epoch: self.epoch() }
+    }
+
+    /// See [`DurableShard::epoch`].
+    pub fn epoch(&self) -> u64 {
+        self.options.life.wrapping_add(self.epoch.load(Ordering::SeqCst))
     }
 
     /// Runs `work` on the place of a shard. Its record may be deleted or moved, and its file reused, meanwhile: then a failure

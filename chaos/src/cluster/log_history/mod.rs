@@ -72,7 +72,8 @@ fn allows(command: &Command) -> Option<Allows> {
     match command {
         Command::Delete { key, version } => Some(Allows::Delete(key.clone(), *version)),
         Command::Replace(replace) => Some(Allows::Replace(replace.replaces, replace.seal.instance)),
-        Command::Seal(seal) | Command::Stage(seal) => Some(Allows::Seal(seal.instance)),
+        Command::Stage(stage) => Some(Allows::Seal(stage.seal.instance)),
+        Command::Seal(seal) => Some(Allows::Seal(seal.instance)),
         Command::Settle(settle) => Some(Allows::Relocate(settle.instance, StripeIndex(0))),
         Command::Relocate(relocate) => Some(Allows::Relocate(relocate.instance, relocate.stripe)),
         _ => None,

@@ -321,7 +321,8 @@ impl World {
             Request::Propose(proposal) => {
                 self.kept().proposed.extend(proposal.iter().cloned());
                 let outcomes = proposal.iter().cloned().map(|command| match command {
-                    Command::Seal(seal) | Command::Stage(seal) => self.seal(*seal),
+                    Command::Stage(stage) => self.seal(stage.seal),
+                    Command::Seal(seal) => self.seal(*seal),
                     Command::Replace(replace) => self.replace(*replace),
                     Command::Rewrap(rewrap) => self.rewrap(&rewrap),
                     _ => Outcome::Done,

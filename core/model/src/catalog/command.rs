@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use super::lease::Lease;
-use super::staged::{STAGING_VERSION, Settle};
+use super::staged::{STAGING_VERSION, Settle, Stage};
 use crate::encryption::{Details, Encryption, Salt};
 use crate::ids::{
     ClusterId, Digest, Incarnation, InstanceId, LayoutVersion, LogIndex, NodeId, NodeName, ObjectKey, ProfileName,
@@ -145,7 +145,7 @@ pub enum Command {
     /// Gives something another encryption with a newer key of its tenant.
     Rewrap(Rewrap),
     /// A seal whose shards are still under way ([`super::staged`]). Answered with the record that it is to be.
-    Stage(Box<Seal>),
+    Stage(Box<Stage>),
     /// Makes a staged seal a version, or forgets it.
     Settle(Settle),
 }

@@ -277,7 +277,7 @@ impl Machine {
             Command::GrantLease { node, began, lasts_ms } => self.grant_lease(overlay, at, (*node, *began), *lasts_ms),
             Command::EndLease(lease) => self.end_lease(overlay, *lease),
             Command::Rewrap(rewrap) => self.rewrap(overlay, rewrap),
-            Command::Stage(seal) => self.stage(overlay, at, seal),
+            Command::Stage(stage) => self.stage(overlay, at, stage),
             Command::Settle(settle) => self.settle(overlay, at, settle),
         }
     }

@@ -25,15 +25,33 @@ use crate::health::held;
 use crate::ids::{InstanceId, ObjectKey, StripeIndex};
 use crate::limits::COMMANDS_PER_ENTRY_MAX;
 use crate::origin::Principal;
-use crate::wire::{frame, open, v1};
+use crate::wire::{frame, open, required, v1};
 
 /// The version of commands from which seals can be staged.
 pub const STAGING_VERSION: u32 = 2;
 /// Most seals staged at once: one entry settles them all. At 100 ms it is 5,000 writes a second; further ones take two round trips.
 const STAGED_MAX: usize = COMMANDS_PER_ENTRY_MAX;
 
-/// The records that staged seals are to be. Each has one stripe.
-pub type Staged = Arc<BTreeMap<ObjectKey, Arc<SealedInstance>>>;
+/// All seals that are staged.
+pub type Staged = Arc<BTreeMap<ObjectKey, Arc<StagedSeal>>>;
+
+/// A seal whose shards are still under way.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Stage {
+    /// With one stripe, all of whose shards are named as persisted.
+    pub seal: Seal,
+    /// For each shard: the [`crate::shard::DurableShard::epoch`] in which it must become durable.
+    pub epochs: Vec<u64>,
+}
+
+/// A [`Stage`] that was accepted.
+#[derive(Debug)]
+pub struct StagedSeal {
+    /// What it is to be.
+    pub record: SealedInstance,
+    /// As in its command.
+    pub epochs: Vec<u64>,
+}
 
 /// Ends a staged seal. The first one counts.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -67,10 +85,19 @@ pub enum Holding {
     Sound,
     /// It was written, and cannot be read.
     Damaged,
-    /// It is not there.
+    /// It never came: the volume was open all the time, and has its index in memory.
     Missing,
+    /// It is not there, and the volume was opened anew. Its disk may have lost it.
+    MissingAfterRestart,
     /// No answer.
     Unheard,
+}
+
+impl Holding {
+    /// Of a shard that was staged for epoch `staged`, and is missing in epoch `now`. An opening draws 64 random bits, and counts up from them.
+    pub fn missing(staged: u64, now: u64) -> Self {
+        if u32::try_from(now.wrapping_sub(staged)).is_ok() { Self::Missing } else { Self::MissingAfterRestart }
+    }
 }
 
 impl Verdict {
@@ -83,21 +110,26 @@ impl Verdict {
 
 /// What becomes of a seal with `data` data shards whose coordinator is gone; `None` while too few holders are heard.
 ///
-/// A missing shard shows that it was not acknowledged, unless a disk has lost what it had synced. So whatever can be read is kept.
+/// Whatever can be read is kept. The rest is aborted when a shard never came, or when nobody's return could make it readable.
 pub fn verdict(shards: &[Holding], data: usize) -> Option<Verdict> {
-    let is_readable = shards.iter().filter(|said| **said == Holding::Sound).count() >= data;
-    if !is_readable && shards.contains(&Holding::Missing) {
+    let count = |wanted| shards.iter().filter(|said| **said == wanted).count();
+    let (sound, unheard) = (count(Holding::Sound), count(Holding::Unheard));
+    if sound >= data {
+        return Some(Verdict::keep(shards));
+    }
+    if count(Holding::Missing) > 0 || (count(Holding::MissingAfterRestart) > 0 && sound + unheard < data) {
         return Some(Verdict::Abort);
     }
-    (is_readable || !shards.contains(&Holding::Unheard)).then(|| Verdict::keep(shards))
+    (unheard == 0).then(|| Verdict::keep(shards))
 }
 
 /// They are kept in memory: reads look at them, and a scan would pass all that were ever deleted.
 pub(super) fn load(view: &dyn View) -> Result<Staged, Error> {
     let mut staged = BTreeMap::new();
     load_rows(view, keys::all_staged(), |bytes| {
-        let record = SealedInstance::try_from(open::<v1::StoredVersion>("staged record", bytes)?)?;
-        staged.insert(record.seal.key.clone(), Arc::new(record));
+        let v1::StagedRecord { record, epochs } = open("staged record", bytes)?;
+        let record = SealedInstance::try_from(required("record", record)?)?;
+        staged.insert(record.seal.key.clone(), Arc::new(StagedSeal { record, epochs }));
         Ok(())
     })?;
     Ok(Arc::new(staged))
@@ -105,7 +137,8 @@ pub(super) fn load(view: &dyn View) -> Result<Staged, Error> {
 
 impl Machine {
     /// Takes the plain case only. Whatever it refuses is sealed when its shards are durable.
-    pub(super) fn stage(&mut self, overlay: &mut Overlay<'_>, at: At<'_>, seal: &Seal) -> Result<Outcome, Stop> {
+    pub(super) fn stage(&mut self, overlay: &mut Overlay<'_>, at: At<'_>, stage: &Stage) -> Result<Outcome, Stop> {
+        let Stage { seal, epochs } = stage;
         let layout = self.initialised()?;
         let (named, promise) = self.profiles_of(&layout, seal)?;
         check_structure(seal, named, &layout).map_err(Rejection::Malformed)?;
@@ -113,7 +146,8 @@ impl Machine {
             return Ok(Outcome::Sealed { sealed: Box::new(earlier.clone()), first: true });
         }
         let object = read_object(overlay, &keys::object_name(&seal.key))?.unwrap_or_default();
-        let is_whole = matches!(&seal.stripes[..], [stripe] if stripe.persisted.count_ones() as usize == seal.code.total()
+        let is_whole = epochs.len() == seal.code.total()
+            && matches!(&seal.stripes[..], [stripe] if stripe.persisted.count_ones() as usize == seal.code.total()
             && stripe.placement.iter().all(|volume| layout.writable(*volume)));
         let is_new = object.live.is_none()
             && !self.staged.contains_key(&seal.key)
@@ -126,16 +160,20 @@ impl Machine {
         }
         let worth = self.worth(&layout, seal, promise);
         let record = next_version(&layout, at, seal, &object, (promise, worth))?;
-        overlay.put(keys::staged(seal.instance), frame(&v1::StoredVersion::from(&record)));
-        Arc::make_mut(&mut self.staged).insert(seal.key.clone(), Arc::new(record.clone()));
+        overlay.put(
+            keys::staged(seal.instance),
+            frame(&v1::StagedRecord { record: Some((&record).into()), epochs: epochs.clone() }),
+        );
+        Arc::make_mut(&mut self.staged)
+            .insert(seal.key.clone(), Arc::new(StagedSeal { record: record.clone(), epochs: epochs.clone() }));
         Ok(Outcome::Sealed { sealed: Box::new(record), first: true })
     }
 
     pub(super) fn settle(&mut self, overlay: &mut Overlay<'_>, at: At<'_>, settle: &Settle) -> Result<Outcome, Stop> {
         let layout = self.initialised()?;
-        let staged = self.staged.get(&settle.key).filter(|staged| staged.seal.instance == settle.instance);
+        let staged = self.staged.get(&settle.key).filter(|staged| staged.record.seal.instance == settle.instance);
         let gone = || Rejection::Changed(format!("the staged seal of attempt {}", settle.instance));
-        let mut sealed = SealedInstance::clone(staged.ok_or_else(gone)?);
+        let mut sealed = staged.ok_or_else(gone)?.record.clone();
         let by = &at.origin.principal;
         if *by != sealed.origin.principal && !matches!(by, Principal::Node(_)) {
             return Err(Rejection::NotAllowed("a staged seal is settled by its writer or by a node".to_owned()).into());
@@ -158,18 +196,18 @@ impl Machine {
     /// What the attempt of `seal` has staged. Refuses while another attempt holds its key, or it holds another key.
     pub(super) fn own_stage(&self, seal: &Seal) -> Result<Option<&SealedInstance>, Rejection> {
         match self.staged.get(&seal.key) {
-            Some(other) if other.seal.instance != seal.instance => Err(Rejection::Unsettled),
-            None if self.staged.values().any(|other| other.seal.instance == seal.instance) => {
+            Some(other) if other.record.seal.instance != seal.instance => Err(Rejection::Unsettled),
+            None if self.staged.values().any(|other| other.record.seal.instance == seal.instance) => {
                 Err(Rejection::Malformed(format!("instance id {} is staged under another key", seal.instance)))
             }
-            own => Ok(own.map(Arc::as_ref)),
+            own => Ok(own.map(|own| &own.record)),
         }
     }
 
     /// Forgets what is staged for `key`.
     pub(super) fn unstage(&mut self, overlay: &mut Overlay<'_>, key: &ObjectKey) {
         if let Some(staged) = self.staged.get(key) {
-            overlay.delete(keys::staged(staged.seal.instance));
+            overlay.delete(keys::staged(staged.record.seal.instance));
             Arc::make_mut(&mut self.staged).remove(key);
         }
     }

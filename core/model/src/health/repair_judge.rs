@@ -252,9 +252,13 @@ fn unreadable(state: &StripeState, facts: &Facts<'_>, fates: &[Fate<'_>]) -> (St
         );
         return (Step::Impossible(why), Vec::new());
     }
+    // A shard whose holder was not heard when it was settled lies where it is named, and needs no room.
+    let takes = |(shard, at): &(ShardIndex, VolumeId)| {
+        layout.writable(*at) || (state.volumes.get(usize::from(shard.0)) == Some(at) && layout.counts(*at))
+    };
     let near = shards().filter(|one| !one.0.1.readable()).filter_map(former);
-    let near: Vec<(ShardIndex, VolumeId)> = near.filter(|(_, at)| layout.writable(*at)).collect();
-    let here: Vec<(ShardIndex, VolumeId)> = formers.iter().filter(|(_, at)| layout.writable(*at)).copied().collect();
+    let near: Vec<(ShardIndex, VolumeId)> = near.filter(takes).collect();
+    let here: Vec<(ShardIndex, VolumeId)> = formers.iter().copied().filter(takes).collect();
     let ask = if present + near.len() >= k { near } else { here };
     if (present + returnable < k || present + ask.len() >= k) && !ask.is_empty() {
         crate::sometimes!("recovery: former holders asked for an unreadable stripe");

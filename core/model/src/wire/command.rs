@@ -9,7 +9,7 @@ use crate::catalog::command::{
     Command, DrainTarget, JoinNode, Outcome, Rejection, Relocate, Replace, Rewrap, SharedName, Wrapped,
 };
 use crate::catalog::query::{Outdated, OutdatedPage};
-use crate::catalog::staged::{Settle, Verdict};
+use crate::catalog::staged::{Settle, Stage, Verdict};
 use crate::ids::{
     ClusterId, Digest, Incarnation, InstanceId, LogIndex, NodeId, ShardIndex, StripeIndex, VersionNumber, VolumeId,
     WallMillis,
@@ -77,7 +77,9 @@ impl From<&Command> for v1::Command {
             }
             Command::EndLease(lease) => Kind::EndLease((*lease).into()),
             Command::Rewrap(rewrap) => Kind::Rewrap(rewrap.into()),
-            Command::Stage(seal) => Kind::Stage((&**seal).into()),
+            Command::Stage(stage) => {
+                Kind::Stage(v1::Stage { seal: Some((&stage.seal).into()), epochs: stage.epochs.clone() })
+            }
             Command::Settle(settle) => Kind::Settle(settle.into()),
         };
         Self { kind: Some(kind) }
@@ -153,7 +155,9 @@ impl TryFrom<v1::Command> for Command {
             },
             Kind::EndLease(lease) => Self::EndLease(lease.into()),
             Kind::Rewrap(rewrap) => Self::Rewrap(parse("rewrap", Some(rewrap))?),
-            Kind::Stage(seal) => Self::Stage(Box::new(parse("stage", Some(seal))?)),
+            Kind::Stage(stage) => {
+                Self::Stage(Box::new(Stage { seal: parse("stage.seal", stage.seal)?, epochs: stage.epochs }))
+            }
             Kind::Settle(settle) => Self::Settle(parse("settle", Some(settle))?),
         })
     }

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use pacsvault_model::batch::Change;
 use pacsvault_model::catalog::command::JoinNode;
+use pacsvault_model::catalog::staged::Stage;
 use pacsvault_model::catalog::{
     Command, Error, Machine, Outcome, Overlay, Rejection, Seal, SealedInstance, StripeSeal,
 };
@@ -173,6 +174,11 @@ pub fn upgrade() -> Vec<Command> {
     let version = pacsvault_model::catalog::COMMANDS_VERSION;
     let upgraded = (0..NODES).map(|node| Command::JoinNode(JoinNode { version, ..join(node) }));
     upgraded.chain([Command::Activate { version }]).collect()
+}
+
+/// Stages a seal of one whole stripe.
+pub fn stage(name: &str, id: InstanceId) -> Command {
+    Command::Stage(Box::new(Stage { seal: seal(name, "abcd", id), epochs: vec![1; NODES.into()] }))
 }
 
 /// The first command of a cluster.

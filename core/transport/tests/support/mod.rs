@@ -322,7 +322,7 @@ fn reply_to(request: Request) -> Result<Reply, Fault> {
         Request::VerifyShards(VerifyShards { shards, .. }) => {
             let proof = |id: &ShardId| match id.shard.0 {
                 0 => ShardProof::Sound(Digest([7; 32])),
-                1 => ShardProof::Missing,
+                1 => ShardProof::Missing(7),
                 _ => ShardProof::Damaged("chunk 3".to_owned()),
             };
             Reply::VerifyShards(shards.iter().map(proof).collect())
