@@ -31,15 +31,15 @@ per_second() {
 }
 eight() {
     local jobs=()
-    for number in 11 12 13 14 15 16 17 18; do send "$1" "$number" & jobs+=($!); done
+    for number in "$round"0{1..8}; do send "$1" "$number" & jobs+=($!); done
     wait "${jobs[@]}"
 }
 for round in 1 2 3; do
     study "$round" 300
     echo "one association, images/s: Orthanc $(per_second 300 send 21481 "$round"), vault $(per_second 300 send "$port" "$round")"
+    for number in "$round"0{1..8}; do study "$number" 60; done
+    echo "eight associations, images/s: Orthanc $(per_second 480 eight 21481), vault $(per_second 480 eight "$port")"
 done
-for number in 11 12 13 14 15 16 17 18; do study "$number" 60; done
-echo "eight associations, images/s: Orthanc $(per_second 480 eight 21481), vault $(per_second 480 eight "$port")"
 uid=$(printf '2.25.7%012d' "$((seed + 1))")
 for server in http://127.0.0.1:21480 "$web"; do
     for round in 1 2 3; do
