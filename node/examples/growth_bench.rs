@@ -38,7 +38,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     let dir = tempfile::tempdir_in(env::args().nth(1).ok_or("usage: growth_bench DIR [INSTANCES]")?)?;
     let largest: u64 = env::args().nth(2).map_or(Ok(10 * SMALLEST), |text| text.parse())?;
     println!(
-        "| instances | bytes each | lookup, p99 | listing a study, p99 | applying a seal, p99 | snapshot | opening | memory at most |"
+        "| instances | bytes each | lookup, p99 | listing a study, p99 | applying a seal, p99 | snapshot: pause, rest | opening | memory at most |"
     );
     let (mut stored, mut size) = (0, SMALLEST.min(largest).max(PER_STUDY));
     while size <= largest {
@@ -58,12 +58,13 @@ fn main() -> Result<(), Box<dyn Error>> {
             Ok(timed(|| query::list(&catalog.view, &key.tenant, &study, &[], LIST_ROWS_MAX))?.1)
         })?;
         let seal = p99(|round| catalog.store(size + round..size + round + 1))?;
-        let (checkpoint, snapshot) = timed(|| catalog.view.0.checkpoint())?;
+        let (frozen, pause) = timed(|| catalog.view.0.freeze())?;
+        let (checkpoint, snapshot) = timed(frozen)?;
         let bytes = checkpoint.files().iter().map(|file| file.len_bytes).sum::<u64>() / size;
         let status = fs::read_to_string("/proc/self/status")?;
         let memory = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).unwrap_or_default().trim();
         println!(
-            "| {size} | {bytes} | {lookup:.0?} | {listing:.1?} | {seal:.0?} | {snapshot:.1?} | {opening:.1?} | {memory} |"
+            "| {size} | {bytes} | {lookup:.0?} | {listing:.1?} | {seal:.0?} | {pause:.0?}, {snapshot:.1?} | {opening:.1?} | {memory} |"
         );
         (stored, size) = (size + SAMPLES, size * 10);
     }

@@ -17,7 +17,9 @@ use std::{
     sync::{Arc, Mutex, MutexGuard},
 };
 
-use pacsvault_ports::kv::{Batch, Change, Checkpoint, CheckpointFile, Durability, Install, Kv, KvError, Row, Rows};
+use pacsvault_ports::kv::{
+    Batch, Change, Checkpoint, CheckpointFile, Durability, Frozen, Install, Kv, KvError, Row, Rows,
+};
 
 use crate::install::{Incoming, SimInstall};
 
@@ -253,14 +255,15 @@ impl Kv for SimKv {
         })
     }
 
-    fn checkpoint(&self) -> Result<Arc<dyn Checkpoint>, KvError> {
+    fn freeze(&self) -> Result<Frozen, KvError> {
         self.begin("making a checkpoint")?.change("making a checkpoint", |state| {
             // As the real store does: a checkpoint makes its content durable on the way.
             state.sync();
             let bytes = rows::encode(&state.visible);
             let digest = *blake3::hash(&bytes).as_bytes();
             let file = CheckpointFile { name: rows::FILE.to_owned(), len_bytes: bytes.len() as u64, digest };
-            Ok(Arc::new(SimCheckpoint { files: vec![file], bytes }) as Arc<dyn Checkpoint>)
+            let checkpoint: Arc<dyn Checkpoint> = Arc::new(SimCheckpoint { files: vec![file], bytes });
+            Ok(Box::new(|| Ok(checkpoint)) as Frozen)
         })
     }
 

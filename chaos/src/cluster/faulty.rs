@@ -15,7 +15,7 @@ use pacsvault_model::{
 use pacsvault_ports::{
     BoxFuture,
     disk::{Disk, DiskFile, Space},
-    kv::{Batch, Checkpoint, Durability, Install, Kv, KvError, Rows},
+    kv::{Batch, Durability, Frozen, Install, Kv, KvError, Rows},
     peer::{Fault, Peer, PutShard, Reply, Request, Target},
 };
 use pacsvault_service::Node;
@@ -297,9 +297,9 @@ impl Kv for LyingKv {
         if self.lie { Ok(()) } else { self.inner.flush() }
     }
 
-    fn checkpoint(&self) -> Result<Arc<dyn Checkpoint>, KvError> {
+    fn freeze(&self) -> Result<Frozen, KvError> {
         self.fuse.burn();
-        self.inner.checkpoint()
+        self.inner.freeze()
     }
 
     fn begin_install(&self, id: &str) -> Result<Box<dyn Install>, KvError> {

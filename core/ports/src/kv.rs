@@ -58,6 +58,9 @@ pub trait Checkpoint: Send + Sync {
     fn read(&self, name: &str, offset: u64, len: usize) -> Result<Vec<u8>, KvError>;
 }
 
+/// Makes the checkpoint of content that was fixed before. It reads all of it, and blocks; the store may change meanwhile.
+pub type Frozen = Box<dyn FnOnce() -> Result<Arc<dyn Checkpoint>, KvError>>;
+
 /// A checkpoint being received. Survives a restart of the receiver: received bytes need not be sent again.
 pub trait Install: Send {
     /// Bytes of `name` that are already here.
@@ -87,8 +90,12 @@ pub trait Kv: Send + Sync {
     fn write(&self, batch: Batch, durability: Durability) -> Result<(), KvError>;
     /// Makes everything written so far durable, whatever its durability was.
     fn flush(&self) -> Result<(), KvError>;
-    /// A consistent copy of the present content.
-    fn checkpoint(&self) -> Result<Arc<dyn Checkpoint>, KvError>;
+    /// Fixes the present content for a checkpoint, in a time that does not grow with it.
+    fn freeze(&self) -> Result<Frozen, KvError>;
+    /// A consistent copy of the present content: [`Kv::freeze`], and the rest at once.
+    fn checkpoint(&self) -> Result<Arc<dyn Checkpoint>, KvError> {
+        self.freeze()?()
+    }
     /// Begins (or resumes) receiving a checkpoint known by `id`; another id discards what was received before.
     fn begin_install(&self, id: &str) -> Result<Box<dyn Install>, KvError>;
 }

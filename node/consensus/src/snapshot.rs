@@ -102,13 +102,7 @@ impl Checkpoints {
             return Ok(found);
         }
         let state = self.state.clone();
-        let taken = blocking(self.env.as_ref(), move || {
-            let (meta, checkpoint) = state.checkpoint()?;
-            // Digests may be computed on first use: here, not on an async thread.
-            checkpoint.files();
-            Ok((meta, checkpoint))
-        });
-        let taken = taken.await.ok_or_else(stopping)?;
+        let taken = blocking(self.env.as_ref(), move || state.checkpoint()).await.ok_or_else(stopping)?;
         let (meta, checkpoint) = taken.map_err(|error: KvError| self.state.store_failed(&error))?;
         let (term, index) = meta.last_log_id.map_or((0, 0), |id| (id.leader_id.term, id.index));
         // Sorts by what it covers; the random part tells two processes' checkpoints of one position apart, whose

@@ -292,7 +292,10 @@ impl State {
     pub(crate) fn checkpoint(&self) -> Result<(SnapshotMeta, Arc<dyn Checkpoint>), KvError> {
         let gate = guard(&self.gate);
         self.changeable()?;
-        Ok((gate.meta(), self.watched(self.kv.checkpoint())?))
+        let (meta, frozen) = (gate.meta(), self.watched(self.kv.freeze())?);
+        // Entries are applied while all of it is read: that takes seconds for each ten million instances.
+        drop(gate);
+        Ok((meta, self.watched(frozen())?))
     }
 
     /// Begins or resumes receiving checkpoint `id`. Blocks.

@@ -38,9 +38,13 @@ impl RocksCheckpoint {
         crash::point("kv.6");
         checkpoint::Checkpoint::new(db).and_then(|maker| maker.create_checkpoint(&path)).map_err(failed(MAKE))?;
         // From here on, drop removes the directory.
-        let mut made = Self { path, files: Vec::new(), _shared: shared };
-        made.files = list(&made.path).map_err(failed(MAKE))?;
-        Ok(made)
+        Ok(Self { path, files: Vec::new(), _shared: shared })
+    }
+
+    /// With the digests of its files. Reads all of them.
+    pub(crate) fn listed(mut self) -> Result<Self, KvError> {
+        self.files = list(&self.path).map_err(failed(MAKE))?;
+        Ok(self)
     }
 }
 

@@ -10,7 +10,7 @@ use std::{
 
 use pacsvault_ports::{
     crash,
-    kv::{Batch, Change, Checkpoint, Durability, Install, Kv, KvError, Row, Rows},
+    kv::{Batch, Change, Durability, Frozen, Install, Kv, KvError, Row, Rows},
 };
 use rocksdb::{DBRawIterator, ReadOptions, WriteBatch, WriteOptions};
 
@@ -270,14 +270,15 @@ impl Kv for RocksKv {
         self.shared.change(|present| flush(present, self.shared.options.journal))
     }
 
-    fn checkpoint(&self) -> Result<Arc<dyn Checkpoint>, KvError> {
+    fn freeze(&self) -> Result<Frozen, KvError> {
         let number = self.shared.checkpoints.fetch_add(1, Ordering::Relaxed);
         let path = self.shared.directory.checkpoint(number);
         let present = self.shared.readable()?;
         // The checkpoint flushes by itself; said here because without a journal its completeness depends on it.
         let flushed = present.db().flush().map_err(failed("making a checkpoint"));
         let made = flushed.and_then(|()| RocksCheckpoint::make(Arc::clone(&self.shared), present.db(), path));
-        Ok(Arc::new(made.inspect_err(|error| self.shared.end(error))?))
+        let (made, shared) = (made.inspect_err(|error| self.shared.end(error))?, self.shared.clone());
+        Ok(Box::new(move || Ok(Arc::new(made.listed().inspect_err(|error| shared.end(error))?))))
     }
 
     fn begin_install(&self, id: &str) -> Result<Box<dyn Install>, KvError> {
