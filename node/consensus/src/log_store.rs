@@ -36,6 +36,7 @@ use pacsvault_ports::{
     env::{MonoTime, SharedEnv, blocking},
     kv::{Batch, Change, Durability, Kv, KvError},
 };
+use tokio::sync::Notify;
 
 use crate::{
     messages::{Hold, HoldsRow, TermsRow},
@@ -136,6 +137,8 @@ struct Inner {
 
 struct Shared {
     inner: Mutex<Inner>,
+    /// Told when entries were appended.
+    grown: Notify,
     kv: Arc<dyn Kv>,
     env: SharedEnv,
     durable: Arc<dyn Durable>,
@@ -177,13 +180,32 @@ impl LogStore {
     pub fn open(kv: Arc<dyn Kv>, env: SharedEnv, durable: Arc<dyn Durable>, bounds: Bounds) -> Result<Self, Error> {
         let inner = load(kv.as_ref())?;
         let Bounds { cache_bytes_max, payload_bytes_max } = bounds;
-        let shared = Shared { inner: Mutex::new(inner), kv, env, durable, cache_bytes_max, payload_bytes_max };
+        let shared = Shared {
+            inner: Mutex::new(inner),
+            grown: Notify::new(),
+            kv,
+            env,
+            durable,
+            cache_bytes_max,
+            payload_bytes_max,
+        };
         Ok(Self { shared: Arc::new(shared) })
     }
 
     /// Index of the last entry, durable or not; 0 of an empty log.
     pub(crate) fn last_index(&self) -> u64 {
         self.last().map_or(0, |id| id.index)
+    }
+
+    /// Waits until there is an entry behind `index`.
+    pub(crate) async fn beyond(&self, index: u64) {
+        loop {
+            let grown = self.shared.grown.notified();
+            if self.last_index() > index {
+                return;
+            }
+            grown.await;
+        }
     }
 
     /// Index up to which entries are durable here.
@@ -720,6 +742,7 @@ impl<R: AsyncRuntime> RaftLogStorage<Types<R>> for LogStore {
             let done: Done = Box::new(move |result| callback.io_completed(result));
             Write { changes, bytes, durability: Durability::Synced, after_state: None, seq, end, done: Some(done) }
         });
+        self.shared.grown.notify_waiters();
         Ok(())
     }
 

@@ -90,7 +90,7 @@ pub struct Options {
     pub cache_bytes_max: usize,
     /// Most bytes of commands in one entry. Default 256 KiB.
     pub entry_bytes_max: usize,
-    /// How long a proposal may wait for company while others are in flight. Default 4 ms.
+    /// Least time between two entries while one is in flight: proposals gather meanwhile. Default 5 ms.
     pub linger: Duration,
     /// Most proposals waiting to be batched; more are refused with `Exhausted`. Default 8 192.
     pub queue_max: usize,
@@ -139,7 +139,7 @@ impl Options {
             snapshot_piece_bytes: PIECE_BYTES_MAX,
             cache_bytes_max: 64 << 20,
             entry_bytes_max: 256 << 10,
-            linger: Duration::from_millis(4),
+            linger: Duration::from_millis(5),
             queue_max: 8_192,
             deadline: Duration::from_secs(10),
             append_deadline: Duration::from_secs(2),

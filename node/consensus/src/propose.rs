@@ -3,7 +3,8 @@
 //! **Invariants.** At most `queue_max` proposals wait and at most [`ENTRIES_IN_FLIGHT_MAX`] entries are uncommitted; more
 //! are refused or wait. An entry holds whole proposals: at most `COMMANDS_PER_ENTRY_MAX` commands, and at most
 //! `entry_bytes_max` bytes unless one proposal alone is larger. A proposal waits for company only while others are in
-//! flight, and no longer than `linger`. An entry carries the time that a majority of the voters' clocks has reached.
+//! flight, and no longer than `linger` after the last entry.
+//! An entry carries the time that a majority of the voters' clocks has reached.
 
 use std::{pin::pin, sync::Arc, time::Duration};
 
@@ -95,6 +96,7 @@ impl<R: AsyncRuntime> Batcher<R> {
         // It has a receiver for each entry.
         let in_flight = watch::Sender::new(());
         let mut carried: Option<Waiting> = None;
+        let mut due = Duration::ZERO;
         loop {
             let Some(first) = (match carried.take() {
                 Some(first) => Some(first),
@@ -105,15 +107,21 @@ impl<R: AsyncRuntime> Batcher<R> {
             let Ok(permit) = permits.clone().acquire_owned().await else { return };
             let mut gathered = Gathered::default();
             gathered.add(first);
-            carried = self.gather(&mut gathered, &in_flight).await;
+            carried = self.gather(&mut gathered, &in_flight, due).await;
+            due = self.net.env.now().0 + self.linger;
             self.submit(gathered, permit, in_flight.subscribe()).await;
         }
     }
 
-    /// Adds what waits, and what comes while entries are in flight, within the linger time. Answers what did not fit.
-    async fn gather(&mut self, gathered: &mut Gathered, in_flight: &watch::Sender<()>) -> Option<Waiting> {
+    /// Adds what waits, and what comes while entries are in flight, until the next is `due`. Answers what did not fit.
+    async fn gather(
+        &mut self,
+        gathered: &mut Gathered,
+        in_flight: &watch::Sender<()>,
+        due: Duration,
+    ) -> Option<Waiting> {
         let answered = pin!(in_flight.closed());
-        let mut over = select(answered, self.net.env.sleep(self.linger));
+        let mut over = select(answered, self.net.env.sleep(due.saturating_sub(self.net.env.now().0)));
         loop {
             let next = match self.queue.try_recv() {
                 Ok(next) => next,

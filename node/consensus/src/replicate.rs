@@ -147,8 +147,8 @@ impl<R: AsyncRuntime> Pipeline<R> {
                 net.env.sleep(pause).await;
             }
             // Asked now, openraft might make one without entries, and the answer to those under way could not be told.
-            while newest.is_some_and(|newest| net.log.last_index() <= newest) {
-                net.env.sleep(PIPELINE_AFTER).await;
+            if let Some(newest) = newest {
+                net.log.beyond(newest).await;
             }
             input.next().await.map_or(Event::InputEnded, Event::Made)
         };

@@ -341,7 +341,7 @@ impl Cluster {
         }
         self.until("all vote", |cluster| {
             let status = cluster.replica(1).status();
-            let here = |id: &u64| cluster.replica(*id).status().applied.0 > 0;
+            let here = |id: &u64| cluster.replica(*id).status().applied >= status.last_log;
             status.voters.len() == voters && !status.joint && (1..=count).all(|id| here(&id))
         })
         .await;
