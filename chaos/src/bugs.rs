@@ -54,6 +54,8 @@ const BOUNDS: &[(&str, Bound)] = &[
     // swept. The comparison spares work, and is a second line of defence. To be tried again whenever an oracle is added.
     ("relocate-without-compare", any(0, "")),
     ("scrub-sleeps", Bound { fit: rots_unseen, ..any(20, "did not heal") }),
+    ("stage-not-awaited", any(100, "")),
+    ("stage-taken-for-ack", any(100, "")),
     ("tombstones-forgotten", any(40, "which was deleted before")),
     ("unverified-read", any(250, "")),
 ];
