@@ -669,7 +669,7 @@ pub(crate) mod tests {
     };
 
     /// Every replica answers, and knows nothing of who asks.
-    struct Answers;
+    pub(crate) struct Answers;
 
     impl Peer for Answers {
         fn call(&self, _: &Target, _: Request, _: Duration) -> BoxFuture<'static, Result<Reply, Fault>> {

@@ -25,6 +25,8 @@ use crate::{
 
 struct Incoming {
     id: String,
+    /// Of the leader that offered it first, in whose name it is installed.
+    vote: Vote,
     generation: u64,
     received_bytes: u64,
     ended: Option<Result<Vote, String>>,
@@ -165,7 +167,11 @@ impl<R: AsyncRuntime> Server<R> {
             return Ok(Offered { vote: Some(VoteRow::from(&ours)), ..Offered::default() });
         }
         let mut slot = self.incoming();
-        if let Some(incoming) = slot.as_ref().filter(|incoming| incoming.id == offer.id) {
+        // A leader that was elected again offers the same snapshot. That of its last term was refused with the present vote, which
+        // would read as success now.
+        let is_same =
+            |incoming: &&Incoming| incoming.id == offer.id && (incoming.ended.is_none() || incoming.vote == vote);
+        if let Some(incoming) = slot.as_ref().filter(is_same) {
             let mut answer = Offered { received_bytes: incoming.received_bytes, ..Offered::default() };
             match &incoming.ended {
                 None => {}
@@ -179,7 +185,7 @@ impl<R: AsyncRuntime> Server<R> {
             return Ok(answer);
         }
         let generation = slot.as_ref().map_or(1, |incoming| incoming.generation + 1);
-        *slot = Some(Incoming { id: offer.id.clone(), generation, received_bytes: 0, ended: None });
+        *slot = Some(Incoming { id: offer.id.clone(), vote, generation, received_bytes: 0, ended: None });
         drop(slot);
         let server = self.clone();
         self.net.env.spawn(Box::pin(server.fetch(generation, offer.id, vote, meta, sender.target())));
@@ -217,5 +223,35 @@ impl<R: AsyncRuntime> Server<R> {
         let mut slot = self.incoming();
         let current = slot.as_mut().filter(|incoming| incoming.generation == generation);
         current.map(update).is_some()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        autopilot::tests::{Answers, replica_with},
+        rows::{member_row, membership_row},
+        types::{Member, StoredMembership},
+    };
+
+    #[tokio::test]
+    async fn a_snapshot_that_was_refused_in_one_term_is_not_called_installed_in_the_next() {
+        let inner = replica_with(Arc::new(Answers)).await;
+        let server = Arc::new(Server::new(inner.raft.clone(), inner.net.clone()));
+        let (old, new) = (Vote::new_committed(5, 2), Vote::new_committed(6, 2));
+        let told = |vote: &Vote| {
+            let offer = Offer {
+                id: "same".to_owned(),
+                vote: Some(vote.into()),
+                last: None,
+                membership: Some(membership_row(&StoredMembership::default())),
+                sender: Some(member_row(2, &Member::default())),
+            };
+            server.clone().offered(offer).expect("readable").vote.map(Vote::from)
+        };
+        assert_eq!(told(&old), None);
+        server.note(1, |incoming| incoming.ended = Some(Ok(new)));
+        assert_eq!((told(&old), told(&new)), (Some(new), None));
     }
 }
