@@ -103,11 +103,11 @@ fn could_elect<R: AsyncRuntime>(inner: &Inner<R>, membership: &StoredMembership,
     })
 }
 
-/// Whether another member hears a leader.
+/// Whether another node hears a leader. All that its log names as members may be out of reach, and others have joined since.
 async fn someone_leads<R: AsyncRuntime>(inner: &Inner<R>, membership: &StoredMembership) -> bool {
     let own = inner.net.identity.replica();
-    let others = membership.nodes().filter(|(id, _)| **id != own).map(|(id, member)| inner.net.target(*id, member));
-    let others: Vec<Target> = others.collect();
+    let members = membership.nodes().filter(|(id, _)| **id != own).map(|(id, member)| inner.net.target(*id, member));
+    let others: BTreeSet<Target> = members.chain(others(inner)).collect();
     let asked = others.iter().map(|other| inner.net.call(other, GetStatus, inner.options.election_max));
     join_all(asked).await.iter().any(|answer| matches!(answer, Ok(status) if status.leader.is_some()))
 }
