@@ -85,6 +85,14 @@ fn shards_whose_holders_were_not_heard_do_not_count_and_are_not_forgotten() {
     assert_eq!(record.moved[&StripeIndex(0)].former, [(ShardIndex(5), volume(5))].into());
 }
 
+#[test]
+fn what_was_not_acknowledged_is_not_left_to_be_reported_as_lost() {
+    use Holding::{GivenUp, Missing, MissingAfterRestart, Sound};
+    for shards in [[Sound, Sound, Missing], [Sound, MissingAfterRestart, GivenUp]] {
+        assert_eq!(verdict(&shards, DATA), Some(Verdict::Abort), "{shards:?}");
+    }
+}
+
 /// The model has the code 2+1.
 const DATA: usize = 2;
 const HOLDERS: usize = 3;

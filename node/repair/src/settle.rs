@@ -11,6 +11,7 @@ use pacsvault_model::{
         staged::{Holding, Settle, StagedSeal, Verdict, verdict},
     },
     ids::{InstanceId, ShardIndex, StripeIndex, VolumeId},
+    layout::{NodeState, VolumeState},
     shard::ShardId,
 };
 use pacsvault_ports::peer::{PeerExt, ShardProof, VerifyShards};
@@ -69,13 +70,17 @@ impl Healer {
     }
 
     async fn holding(&self, staged: &StagedSeal, shard: ShardIndex, volume: VolumeId) -> Holding {
-        let target = self.parts.replica.layout().and_then(|layout| target_of(&layout, layout.node_of(volume)?.id));
-        let Some(target) = target else { return Holding::Unheard };
+        let Some(layout) = self.parts.replica.layout() else { return Holding::Unheard };
+        let node = layout.node_of(volume);
+        let Some(target) = node.and_then(|node| target_of(&layout, node.id)) else { return Holding::Unheard };
+        let is_given_up = node.is_some_and(|node| node.state == NodeState::Lost)
+            || layout.volumes.get(&volume).is_some_and(|volume| volume.state == VolumeState::Fenced);
         let shards = vec![ShardId { instance: staged.record.seal.instance, stripe: StripeIndex(0), shard }];
         match self.parts.peer.ask(&target, VerifyShards { volume, shards }, ANSWER_WITHIN).await.as_deref() {
             Ok([ShardProof::Sound(root)]) if *root == staged.record.seal.stripes[0].shard_root => Holding::Sound,
             Ok([ShardProof::Sound(_) | ShardProof::Damaged(_)]) => Holding::Damaged,
             Ok([ShardProof::Missing(epoch)]) => Holding::missing(staged.epochs[usize::from(shard.0)], *epoch),
+            Err(_) if is_given_up => Holding::GivenUp,
             Ok(_) | Err(_) => Holding::Unheard,
         }
     }

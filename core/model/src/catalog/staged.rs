@@ -91,6 +91,8 @@ pub enum Holding {
     MissingAfterRestart,
     /// No answer.
     Unheard,
+    /// No answer, and none is expected: the volume is fenced, or its node is lost.
+    GivenUp,
 }
 
 impl Holding {
@@ -104,23 +106,20 @@ impl Verdict {
     /// Keeps a seal with what the holders said of its shards, in order.
     pub fn keep(shards: &[Holding]) -> Self {
         let bits = |wanted| shards.iter().rev().fold(0, |bits, said| bits << 1 | u32::from(*said == wanted));
-        Self::Confirm { persisted: bits(Holding::Sound), unheard: bits(Holding::Unheard) }
+        Self::Confirm { persisted: bits(Holding::Sound), unheard: bits(Holding::Unheard) | bits(Holding::GivenUp) }
     }
 }
 
 /// What becomes of a seal with `data` data shards whose coordinator is gone; `None` while too few holders are heard.
 ///
-/// Whatever can be read is kept. The rest is aborted when a shard never came, or when nobody's return could make it readable.
+/// It is aborted when a shard never came. One that is missing after a restart counts only if nobody's return could make it readable.
 pub fn verdict(shards: &[Holding], data: usize) -> Option<Verdict> {
     let count = |wanted| shards.iter().filter(|said| **said == wanted).count();
     let (sound, unheard) = (count(Holding::Sound), count(Holding::Unheard));
-    if sound >= data {
-        return Some(Verdict::keep(shards));
-    }
     if count(Holding::Missing) > 0 || (count(Holding::MissingAfterRestart) > 0 && sound + unheard < data) {
         return Some(Verdict::Abort);
     }
-    (unheard == 0).then(|| Verdict::keep(shards))
+    (sound >= data || unheard == 0).then(|| Verdict::keep(shards))
 }
 
 /// They are kept in memory: reads look at them, and a scan would pass all that were ever deleted.
