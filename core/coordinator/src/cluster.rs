@@ -9,7 +9,7 @@ use std::{
 
 use crate::{
     Options,
-    distance::Distances,
+    distance::{Distances, WINDOW_MIN},
     memory::{Memory, ReadHold},
     own::OwnWrites,
     suspects::Suspects,
@@ -231,6 +231,11 @@ impl Cluster {
         };
         known.layout = Some((newest.clone(), self.env.now()));
         Ok(newest)
+    }
+
+    /// Stripes that one transfer may have under way. Work in the background has its memory sized for the least.
+    pub fn window(&self) -> usize {
+        if self.options.background { WINDOW_MIN } else { self.known().distances.window() }
     }
 
     /// Notes how long a shard read of a node took.

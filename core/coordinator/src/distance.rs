@@ -9,7 +9,7 @@ use pacsvault_model::ids::NodeId;
 /// Fewer answers of a node tell more of its connections and its load than of its distance.
 const ANSWERS_MIN: u64 = 8;
 /// Stripes of one transfer under way between near nodes: one is coded or read while the other travels.
-const WINDOW_MIN: usize = 2;
+pub const WINDOW_MIN: usize = 2;
 /// And between far ones: 5 × 16 MiB in 100 ms is 840 MB/s.
 const WINDOW_MAX: usize = 5;
 /// One more stripe for each such time of distance.

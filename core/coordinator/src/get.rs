@@ -294,7 +294,7 @@ impl Download {
     }
 
     fn fetch_ahead(&mut self) {
-        let window = self.cluster.known().distances.window();
+        let window = self.cluster.window();
         while self.ahead.len() < window {
             let Some(part) = self.next_part() else { return };
             let Some(hold) = self.cluster.memory.try_read(self.cost(&part)) else { return };

@@ -382,7 +382,7 @@ impl Upload {
             return Err(Fault::new(Class::Reject, "PV-TOO-LARGE", text));
         }
         let Plan { profile, coder, form, .. } = self.plan().await?;
-        let window = self.coordinator.cluster.known().distances.window();
+        let window = self.coordinator.cluster.window();
         while self.in_flight.len() >= window {
             self.await_oldest().await?;
         }

@@ -94,7 +94,7 @@ impl Coordinator {
         matches!(self.propose(settle(seal, Verdict::Abort)).await.as_deref(), Ok([Outcome::Done]))
     }
 
-    /// In the background. If it fails, the leader finds the shards and does it.
+    /// In the background. A crash before it loses nothing: stage and shards are durable, and the leader confirms.
     fn confirm(&self, commands: Vec<Command>) {
         let (coordinator, under_way) = (self.clone(), self.cluster.confirming.subscribe());
         self.cluster.env.spawn(Box::pin(Trail::current().follow(async move {

@@ -1,6 +1,6 @@
 //! The leader settles staged seals that their coordinators have left behind ([`pacsvault_model::catalog::staged`]).
 //!
-//! **Invariants.** Time decides when holders are asked, never that a seal is aborted. Nothing is remembered: a new leader asks again.
+//! **Invariants.** No seal is aborted unless a holder says that its shard is missing. Nothing is remembered: a new leader asks again.
 
 use std::{collections::BTreeMap, time::Duration};
 
