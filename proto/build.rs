@@ -5,12 +5,15 @@ use std::{env, error::Error, fs, path::PathBuf};
 use prost::Message;
 
 /// The files of `pacsvault.v1`; those they import follow by themselves.
-const FILES: [&str; 4] = [
+const FILES: [&str; 5] = [
+    "pacsvault/v1/governance.proto",
     "pacsvault/v1/archive.proto",
     "pacsvault/v1/admin.proto",
     "pacsvault/v1/internal.proto",
     "pacsvault/v1/records.proto",
 ];
+/// Messages that people edit as TOML.
+const EDITED: [&str; 5] = ["Policy", "Oidc", "Grant", "TenantPolicy", "RetentionRule"];
 
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo:rerun-if-changed=pacsvault");
@@ -20,6 +23,12 @@ fn main() -> Result<(), Box<dyn Error>> {
     let services = env::var_os("CARGO_FEATURE_SERVICES").is_some();
     // Payloads stay `Bytes` from socket to disk; only that field type lets prost hand over a slice without a copy.
     let builder = tonic_prost_build::configure().bytes(".").emit_rerun_if_changed(false);
+    let as_toml = "#[derive(serde::Serialize, serde::Deserialize)] #[serde(default, deny_unknown_fields)]";
+    let builder = EDITED.iter().fold(builder, |it, name| it.type_attribute(format!(".pacsvault.v1.{name}"), as_toml));
+    // An empty list in the file would be in the way of whoever adds its first table.
+    let unless_empty = "#[serde(skip_serializing_if = \"Vec::is_empty\")]";
+    let builder =
+        builder.field_attribute("Policy.tenants", unless_empty).field_attribute("TenantPolicy.rules", unless_empty);
     builder.build_client(services).build_server(services).compile_fds(descriptors)?;
     Ok(())
 }

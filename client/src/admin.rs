@@ -15,8 +15,7 @@ use pacsvault_model::{
     ids::{NodeId, NodeName, ProfileName, Uid, VolumeId},
     layout::{NodeState, Profile, VolumeState},
 };
-use pacsvault_ports::peer::{Call, Class, Fault, FindOutdated, GetHealth, PeerExt, Target};
-use pacsvault_transport::fault::rejected;
+use pacsvault_ports::peer::{Call, Class, Fault, FindOutdated, GetHealth, PeerExt, Target, rejected};
 use tokio::time::timeout;
 
 use crate::Client;

@@ -13,14 +13,16 @@
 //! Modules: [`config`] (where the cluster is and who we are), [`client`] (the cluster), [`source`] and [`write`] (content in),
 //! [`read`] (content out), `content` (its way: `Direct` or `ViaNode`), [`status`] (the cluster as all its nodes see it), [`admin`]
 //! (health, what-if, growing and shrinking), [`prove`] (every shard re-read on its disk), [`receipt`] (offline proof),
-//! [`correct`] (wrong patients).
+//! [`correct`] (wrong patients), [`govern`] (policy, holds, approvals), [`audit`] (the audit log and its proof).
 
 pub mod admin;
+pub mod audit;
 pub mod client;
 pub mod config;
 mod connection;
 mod content;
 pub mod correct;
+pub mod govern;
 pub mod prove;
 pub mod read;
 pub mod receipt;

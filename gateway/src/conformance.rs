@@ -78,6 +78,9 @@ for a study or a series it is that of its first instance. WADO-RS answers with a
 
 TLS 1.2 and 1.3 with forward secrecy (BCP 195), with client certificates if the configuration names their authorities. Content is encrypted
 before it leaves the gateway.
+
+What the cluster's policy denies to a calling title is answered with status 0124. User identity negotiation is not supported. DICOMweb takes bearer
+tokens of OpenID Connect. Audit messages (PS3.15 A.5) are sent by syslog with TLS (A.6): see audit.md.
 ";
 
 /// The statement, as Markdown.

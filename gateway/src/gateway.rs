@@ -3,6 +3,7 @@
 use std::{
     collections::HashSet,
     sync::{Arc, Mutex, PoisonError, RwLock},
+    time::Duration,
 };
 
 use pacsvault_client::{Acked, Client};
@@ -11,6 +12,7 @@ use pacsvault_model::{
     catalog::command::Attribute,
     ids::{Tenant, Uid},
     limits::LIST_ROWS_MAX,
+    wire::v1,
 };
 use pacsvault_ports::peer::{Fault, Find, FindLevel, FoundPage, Freshness};
 use tokio::sync::watch;
@@ -22,6 +24,8 @@ use crate::{
 
 /// Studies remembered whose patients were compared.
 const STUDIES_COMPARED_MAX: usize = 100_000;
+/// How long an upload waits to hear that it is in vain.
+const ASKED_WITHIN: Duration = Duration::from_secs(3);
 const STUDY: u32 = 0x0020_000d;
 
 /// One gateway process.
@@ -59,6 +63,16 @@ impl Gateway {
     pub async fn stopped(&self) {
         // The sender lives as long as this does.
         let _ = self.stopping.subscribe().wait_for(|stopping| *stopping).await;
+    }
+
+    /// Refuses early whoever may not store in `tenant`, so that their images take no room. Each seal decides again.
+    ///
+    /// # Errors
+    /// A denial.
+    pub async fn before_upload(&self, tenant: &Tenant) -> Result<(), Fault> {
+        let asked = self.client.ask(v1::AccessRequest { store_in: tenant.to_string(), needs_role: false });
+        let answer = tokio::time::timeout(ASKED_WITHIN, asked).await;
+        answer.ok().and_then(Result::err).filter(Fault::is_denial).map_or(Ok(()), Err)
     }
 
     /// Counts an image, and tells when it contradicts what was there.

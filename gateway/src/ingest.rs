@@ -117,8 +117,6 @@ async fn long_header(file: &mut File, start: &mut BytesMut) -> Result<Header, Re
 pub struct Sender<'a> {
     /// What counts for them.
     pub peer: &'a Peer,
-    /// For the record of who stored it.
-    pub name: String,
     /// Study that it is to belong to.
     pub study: Option<Uid>,
 }
@@ -151,7 +149,6 @@ impl Gateway {
         let mut put = PutHeader::new(header.key(&sender.peer.tenant), "application/dicom");
         put.attributes.clone_from(&header.attributes);
         put.profile.clone_from(&sender.peer.profile);
-        put.on_behalf_of = sender.name;
         let watcher = file_start(&start).map(|(syntax, data_at)| Watcher::new(&syntax, data_at));
         let watcher = Arc::new(Mutex::new(watcher));
         let seen = watcher.clone();

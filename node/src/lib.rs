@@ -7,6 +7,7 @@
 pub mod config;
 pub mod console;
 pub mod descriptors;
+mod guard;
 pub mod identity;
 pub mod may_stop;
 pub mod ops;

@@ -11,7 +11,8 @@
 //! - An object is sealed only when each of its stripes has enough shards, and all of them together have its size.
 //! - No node serves before the catalog is whole: what it does not name would be swept.
 //!
-//! What only the catalog knew is lost: deletions whose shards were not swept yet, profiles of studies, drains. So content that was
+//! What only the catalog knew is lost: the policy, the audit log, holds,
+//! deletions whose shards were not swept yet, profiles of studies, drains. So content that was
 //! deleted lately comes back, and so may a write that was never acknowledged.
 
 use std::{
@@ -30,10 +31,10 @@ use anyhow::{Context, bail, ensure};
 use futures::future::{join_all, ready};
 use pacsvault_consensus::{Options, Replica, TokioRuntime};
 use pacsvault_model::{
-    catalog::{COMMANDS_VERSION, Command, Outcome, Seal, StripeSeal, command::JoinNode},
+    catalog::{COMMANDS_VERSION, Command, Outcome, Seal, StripeSeal, command::JoinNode, govern::Govern},
     encryption::{Salt, content_bytes},
     ids::{
-        ClusterId, Digest, Incarnation, InstanceId, LayoutVersion, NodeId, ObjectKey, ProfileName, ShardIndex,
+        ClusterId, Digest, Extent, Incarnation, InstanceId, LayoutVersion, NodeId, ObjectKey, ProfileName, ShardIndex,
         SiteName, StripeIndex, VolumeId, WallMillis,
     },
     layout::{
@@ -44,6 +45,7 @@ use pacsvault_model::{
     limits::WRITE_WINDOW_MILLIS,
     merkle::root_from,
     origin::{Origin, Principal, RequestId},
+    policy::Policy,
     shard::{Label, ObjectLabel, ShardId},
     wire::{Proposal, fixed, parse, raw, v1},
 };
@@ -464,7 +466,7 @@ impl Rebuilding {
         }
         wanted.iter().for_each(|profile| profiles.learn(profile, 1));
         let volumes = found.nodes.iter().flat_map(|node| &node.volumes).map(|(id, _)| *id).collect();
-        let mut tally = Tally::default();
+        let (mut tally, mut tenants) = (Tally::default(), BTreeSet::new());
         let mut batch: Vec<(Origin, Command)> = Vec::new();
         let (mut began, now) = (WallMillis(0), wall_now().0);
         let count = found.attempts.len();
@@ -503,6 +505,7 @@ impl Rebuilding {
             if seal.coordinator == REENCODED {
                 tally.reencoded.insert(seal.key.clone());
             }
+            tenants.insert(seal.key.tenant.clone());
             let origin = Origin { on_behalf_of: seal.coordinator.clone(), ..own_origin() };
             batch.push((origin, Command::Seal(Box::new(seal))));
             if at % 100_000 == 99_999 {
@@ -514,6 +517,12 @@ impl Rebuilding {
         for profile in wanted {
             let make_default = profile.name == first;
             self.done(Command::SetProfile { profile, make_default }).await?;
+        }
+        // Nobody knows what was held or retained: all is held until somebody has said it again.
+        self.done(Command::Activate { version: COMMANDS_VERSION }).await?;
+        self.done(Govern::SetPolicy(Policy::first()).into()).await?;
+        for tenant in tenants {
+            self.done(Govern::Hold(Extent::all(&tenant), "recovered".to_owned(), bytes::Bytes::new()).into()).await?;
         }
         Ok(tally)
     }

@@ -19,12 +19,12 @@ use pacsvault_ports::{
     BoxFuture,
     env::{SharedEnv, blocking},
     kv::Kv,
-    peer::{Class, FAULTS_SUFFIX, Fault, Peer, Principal, Service, Target},
+    peer::{Class, FAULTS_SUFFIX, Fault, Peer, Principal, Target},
 };
 use pacsvault_runtime::{TokioEnv, inject::Faults, outlive_file_limits, wall_now};
 use pacsvault_search::{Answers, SearchDatabase};
 use pacsvault_security::{Credentials, credentials::Files, gate::Gate};
-use pacsvault_service::{FORMAT_VERSION, Front, LocalFirst, MemberIdentity, Node, Registry, ReplicaStarter};
+use pacsvault_service::{FORMAT_VERSION, LocalFirst, MemberIdentity, Node, Registry, ReplicaStarter};
 use pacsvault_transport::{CertificateSigner, Server, ServerTls, TonicPeer, limits::CONNECTIONS_MAX};
 use pacsvault_volume::Place;
 use tokio::{
@@ -36,6 +36,7 @@ use crate::{
     config::Config,
     console::Console,
     descriptors::{self, Share},
+    guard,
     identity::IdentityFile,
     ops::{Ops, Port},
     room::Room,
@@ -261,7 +262,8 @@ pub async fn run(config: Config) -> anyhow::Result<End> {
     for (volume, reason) in &opened.failed {
         node.distrust(*volume, reason);
     }
-    let front: Arc<dyn Service> = Arc::new(Front(node.clone()));
+    let signer = Arc::new(CertificateSigner::new(&credentials)?);
+    let front = guard::start(&node, &config.name, (env.clone(), peer.clone()), keys.clone(), signer.clone());
     peer.attach(&front);
 
     let own = Target { address: member.address.clone(), name: Some(member.name.clone()) };
@@ -277,7 +279,6 @@ pub async fn run(config: Config) -> anyhow::Result<End> {
         tokio::spawn(follow_catalog(search, node.clone()));
     }
     node.watch(Arc::new(move || keys.warnings()));
-    let signer = Arc::new(CertificateSigner::new(&credentials)?);
     let coordinator = Coordinator::new(options, env.clone(), peer.clone(), signer.clone());
     env.spawn(Box::pin(follow_rotation(coordinator.clone())));
     let console = Console::new(gate, node.clone(), own, peer, coordinator.clone(), cluster);

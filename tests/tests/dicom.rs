@@ -30,9 +30,9 @@ fn peer(title: &str, port: u16) -> String {
 
 /// A Python with the judges' packages.
 fn judges() -> Option<&'static PathBuf> {
-    static PYTHON: OnceLock<Option<PathBuf>> = OnceLock::new();
-    let told = |error: &anyhow::Error| skip("pynetdicom and dicomweb-client", &format!("{error:#}"));
-    PYTHON.get_or_init(|| python(TMP, "dicom", &PACKAGES).inspect_err(told).ok()).as_ref()
+    static PYTHON: OnceLock<anyhow::Result<PathBuf>> = OnceLock::new();
+    let told = |error: &&anyhow::Error| skip("pynetdicom and dicomweb-client", &format!("{error:#}"));
+    PYTHON.get_or_init(|| python(TMP, "dicom", &PACKAGES)).as_ref().inspect_err(told).ok()
 }
 
 #[test]

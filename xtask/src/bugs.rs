@@ -43,7 +43,7 @@ pub fn simulate(arguments: &[String]) -> anyhow::Result<()> {
     build.args(["build", "--release", "--workspace", "--bin", "pacsvault-sim", "--manifest-path"]);
     build.arg(copy.join("Cargo.toml")).env("PACSVAULT_BUGS", bugs.join(","));
     // Libraries of others that are compiled already are used here too. Programs go elsewhere, and our own crates are kept apart from
-    // those of the tree by the version that the first patch gives to the model.
+    // those of the tree by the version that the first patch gives to them.
     build.env("CARGO_BUILD_BUILD_DIR", tools::target()).env("CARGO_TARGET_DIR", &built);
     tools::run(&mut build)?;
     tools::run(Command::new(built.join("release/pacsvault-sim")).args(arguments).current_dir(tools::root()))

@@ -42,6 +42,7 @@ const CRATES: &[Crate] = &[
     Crate { dir: "node/repair", name: "repair", may_use: &["model", "ports", "volume", "consensus", "coordinator"] },
     Crate { dir: "node/service", name: "service", may_use: &["model", "ports", "volume", "consensus", "repair"] },
     Crate { dir: "node/search", name: "search", may_use: &["model", "ports", "keys", "dicom", "consensus"] },
+    Crate { dir: "node/governance", name: "governance", may_use: &["model", "ports", "keys", "dicom", "consensus"] },
     Crate {
         dir: "node",
         name: "node",
@@ -60,6 +61,7 @@ const CRATES: &[Crate] = &[
             "consensus",
             "search",
             "service",
+            "governance",
         ],
     },
     // The client.
@@ -116,6 +118,7 @@ const CRATES: &[Crate] = &[
             "volume",
             "consensus",
             "service",
+            "governance",
             "simdisk",
             "simkv",
             "judge",
@@ -171,7 +174,7 @@ const OWNED: &[(&str, &[&str])] = &[
 ];
 
 /// Words that may not appear in the code (outside tests) of the model, the ports and whatever else the simulator runs.
-const PURE: &[&str] = &["model", "ports", "coordinator", "repair", "service", "volume", "consensus"];
+const PURE: &[&str] = &["model", "ports", "coordinator", "repair", "service", "governance", "volume", "consensus"];
 const IMPURE_WORDS: &[&str] = &[
     "Instant::now",
     "SystemTime::now",

@@ -138,7 +138,7 @@ impl Client {
     }
 
     /// What its certificate would say.
-    fn principal(&self) -> Principal {
+    pub fn principal(&self) -> Principal {
         Principal::Gateway(format!("client-{}", self.session))
     }
 

@@ -9,6 +9,7 @@ use std::{
     time::Duration,
 };
 
+use pacsvault_governance::{Governance, Guard, Parts};
 use pacsvault_model::{catalog::query, ids::VolumeId, layout::Roles, shard::ShardId};
 use pacsvault_ports::{
     disk::Disk,
@@ -29,6 +30,7 @@ use super::{
 use crate::{
     env::SimEnv,
     exec::{Life, PowerLost, Sim},
+    keys::{NoProvider, keys},
     scenario::{Knobs, PlantedBug, site_name},
 };
 
@@ -83,12 +85,18 @@ impl Cluster {
             bug: self.scenario.bug,
             sim: self.sim.clone(),
         });
-        let node = Node::new(member, env, asks, registry, starter, volumes, self.scenario.pace.clone());
+        let name = member.name.clone();
+        let node = Node::new(member, env.clone(), asks, registry, starter, volumes, self.scenario.pace.clone());
         for volume in distrusted {
             self.sim.hit("volume distrusted that failed in an earlier life");
             node.distrust(volume, "a write or sync failed in an earlier life");
         }
-        let front: Arc<dyn Service> = Arc::new(Front(Arc::clone(&node)));
+        let (service, member) = (Arc::new(Front(Arc::clone(&node))), Arc::clone(&node));
+        let (replica, trust) = (Box::new(move || member.replica()), Box::new(NoProvider));
+        let governance =
+            Governance::new(Parts { name, env, service, replica, peer: peer.clone(), keys: keys(), trust });
+        self.sim.spawn(life, Box::pin(Arc::clone(&governance).run()));
+        let front: Arc<dyn Service> = Arc::new(Guard(governance));
         peer.attach(&front);
         self.net.serve(host, life, front);
         assert!(slot.set(Arc::clone(&node)).is_ok(), "a slot belongs to one life");

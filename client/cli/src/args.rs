@@ -1,6 +1,7 @@
 //! Arguments: what can be asked, and help that teaches it.
 
 mod content;
+pub mod govern;
 mod healing;
 mod keys;
 mod measure;
@@ -89,6 +90,9 @@ pub struct Global {
     /// Send content through a node even when the certificate allows to send shards directly
     #[arg(long, global = true)]
     pub via_node: bool,
+    /// Why you read, for the audit log
+    #[arg(long, global = true, value_parser = pacsvault_model::policy::PURPOSES)]
+    pub purpose: Option<String>,
     /// Print JSON, one object per line
     #[arg(long, global = true, help_heading = "Output")]
     pub json: bool,
@@ -149,11 +153,14 @@ pub enum Command {
         after_help = "Examples:\n  pacsvault verify 1.2.840.1\n  pacsvault verify main/1.2/1.2.1/1.2.1.1\n  pacsvault verify --study 1.2 --json\n\nWith an operator's certificate every node proves its own shards on its disks; with a gateway's the\nshards are sent and proven here.\n\nExit code 0: every shard of every object was read back and proven, and they survive what was promised.\n1: some are damaged or unreadable (PV-DAMAGED), or none is but some could not be proven, since their\nvolumes are away or they are still to be repaired, or all lie too close together (PV-NOT-WHOLE). \"survives\" counts proven shards only."
     )]
     Verify(Verify),
-    /// Delete an object, or everything in a study or bucket, through the log
+    /// Delete an object, or everything in a study or bucket: into the trash
     #[command(
         after_help = "Examples:\n  pacsvault rm main/1.2/1.2.1/1.2.1.1 --yes\n  pacsvault rm main/1.2/@/report.pdf --version 1 --yes\n  pacsvault rm --study 1.2 --yes"
     )]
     Rm(Rm),
+    /// Access, audit and retention.
+    #[command(flatten)]
+    Govern(govern::Govern),
     /// Show, verify (offline) or fetch receipts
     #[command(subcommand)]
     Receipt(Receipt),
@@ -214,12 +221,13 @@ pub enum Command {
         after_help = "Example:\n  pacsvault eviction-webhook --listen 0.0.0.0:8443 --tls-cert tls.crt --tls-key tls.key\n\nThe pods' names are the nodes' names. An eviction that has to wait is answered with 429, and\n`kubectl drain` tries again; other pods, and trial runs, pass. Needs an operator's certificate."
     )]
     EvictionWebhook(EvictionWebhook),
-    /// Say what an error code means and what to do; without a code, list all
+    /// Say what an error code means, or what keeps a study from being deleted; without either, list all codes
     #[command(
-        after_help = "Examples:\n  pacsvault explain PV-TOO-WEAK\n  pacsvault explain too-weak --json\n  pacsvault explain | grep -i volume"
+        after_help = "Examples:\n  pacsvault explain PV-TOO-WEAK\n  pacsvault explain too-weak --json\n  pacsvault explain 1.2.840.1\n  pacsvault explain | grep -i volume"
     )]
     Explain {
-        /// The code, as errors and warnings show it in brackets
+        /// The code, as errors and warnings show it in brackets; or a study, an @BUCKET or a key
+        #[arg(value_name = "CODE|OBJECT")]
         code: Option<String>,
     },
     /// Print a completion script for a shell

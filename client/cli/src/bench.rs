@@ -177,7 +177,7 @@ impl Objects {
     }
 
     async fn write(&self, key: ObjectKey, content: Bytes) -> Result<(), Fault> {
-        let mut header = PutHeader::new(key, "application/octet-stream");
+        let mut header = PutHeader::new(key, pacsvault_model::documents::SCRATCH);
         header.profile = self.profile.clone();
         self.client.put(header, &Source::Bytes(content), &|_| {}).await.map(drop)
     }

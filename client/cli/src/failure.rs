@@ -122,6 +122,9 @@ fn hint_of(fault: &Fault) -> Option<&'static str> {
             "check --endpoints and that the nodes run; `pacsvault status` shows who answers"
         }
         "PV-TRUST" => "--ca, --cert and --key must come from the `pacsvault pki` of this very cluster",
+        "PV-DENIED" if !fault.message.contains("certificate") => {
+            "`pacsvault access whoami` shows your roles; an operator grants them"
+        }
         "PV-DENIED" => {
             "issue such a certificate: `pacsvault pki issue DIR --role ROLE NAME`, and give it as --cert and --key"
         }

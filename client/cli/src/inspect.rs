@@ -284,8 +284,17 @@ pub async fn rm(context: &Context, args: Rm) -> Result<(), Failure> {
         return Err(Failure::usage(format!("this would delete {what}")).hint("add --yes if that is meant"));
     }
     let mut deleted = 0_u64;
-    for key in keys {
+    for (at, key) in keys.iter().enumerate() {
         let versions = client.delete(key.clone(), args.number.map(VersionNumber)).await;
+        if versions.as_ref().is_err_and(|fault| fault.code == "PV-APPROVAL") {
+            return crate::govern::remove::request_deletion(
+                context,
+                &client,
+                &keys[at..],
+                args.number.map(VersionNumber),
+            )
+            .await;
+        }
         // A delete of unknown outcome that is repeated finds nothing: both mean that it is gone.
         let versions = versions.map_err(|fault| {
             let unknown = fault.class == Class::Unknown;
@@ -305,6 +314,8 @@ pub async fn rm(context: &Context, args: Rm) -> Result<(), Failure> {
     }
     if context.out.json {
         context.out.value(&json!({"summary": {"versions": deleted}}));
+    } else {
+        crate::output::remark("`pacsvault trash list` shows until when it can be restored, and takes room");
     }
     Ok(())
 }

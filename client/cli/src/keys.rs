@@ -1,4 +1,4 @@
-//! `pacsvault key`: what an operator does with the keys of a cluster. Offline but for `status` and `rewrap`.
+//! `pacsvault key`: what an operator does with the keys of a cluster. Offline but for `status`, `rewrap` and `retire`.
 //!
 //! **Invariants.** A file of keys is written only whole, and `recovery.key` never over another. Secrets are shown by `export` alone.
 
@@ -38,6 +38,7 @@ pub async fn run(context: &Context, command: Key) -> Result<(), Failure> {
     match command {
         Key::Status => status(context, &path).await,
         Key::Rewrap => rewrap(context).await,
+        Key::Retire => retire(context, &path).await,
         Key::Rotate { within } => {
             let from = WallMillis(wall_now().0 + u64::try_from(within.as_millis()).unwrap_or(u64::MAX));
             rotate(context, &path, from)
@@ -165,6 +166,30 @@ fn rotate(context: &Context, path: &Path, from: WallMillis) -> Result<(), Failur
             "generation {newest} of the keys, used from {from} on\n\nbefore that, {HAND_OUT}\n\
              `pacsvault key status` shows how what is stored follows"
         )
+    });
+    Ok(())
+}
+
+async fn retire(context: &Context, path: &Path) -> Result<(), Failure> {
+    let (Guarded { mut keyring, provider }, client) = (load(path)?, context.connect()?);
+    if keyring.exported.is_none() {
+        return Err(
+            Failure::usage("shards need old generations if the catalog is lost").hint("first `pacsvault key export`")
+        );
+    }
+    let present = keyring.present(wall_now());
+    // It looks at everything, also at what instances share.
+    let outdated = client.coordinator().rewrap(&|_| ()).await?;
+    if outdated > 0 || client.keys_in_use().await?.keys().any(|number| *number < present) {
+        let hint = "when every writer has the new keyring.toml, run this again";
+        return Err(Failure::usage("something still needed an older generation").hint(hint));
+    }
+    let kept = keyring.generations.split_off(&present);
+    let retired: Vec<u32> = std::mem::replace(&mut keyring.generations, kept).into_keys().collect();
+    Guarded { keyring, provider }.save(path, Taken::Replace)?;
+    context.out.either(&json!({"retired": retired}), || match retired.len() {
+        0 => format!("no generation is older than the present one, {present}"),
+        _ => format!("retired generations {retired:?}\n\nnext: {HAND_OUT}. Destroy older copies of it"),
     });
     Ok(())
 }

@@ -15,6 +15,7 @@ mod find;
 mod found;
 mod gather;
 mod get;
+mod govern;
 mod health;
 mod inspect;
 mod keys;
@@ -102,6 +103,7 @@ impl Context {
         let client = Client::connect(Config::try_from(self.settings()?)?)?;
         // One command is one request to whoever reads the nodes' logs.
         name_process(RequestId::new(client.env().random()));
+        govern::login::resume(&client, self.global.purpose.clone().unwrap_or_default())?;
         Ok(client)
     }
 }
@@ -167,6 +169,10 @@ async fn run(context: &Context, command: Command) -> Result<(), Failure> {
         Command::Probe(args) => probe::run(context, args).await,
         Command::Bench(command) => bench::run(context, command).await,
         Command::EvictionWebhook(args) => webhook::run(context, args).await,
+        Command::Govern(command) => govern::run(context, command).await,
+        Command::Explain { code: Some(name) } if name.contains(['.', '/', '@']) => {
+            govern::keep::explain(context, &name).await
+        }
         Command::Explain { code } => explain::run(context.out, code.as_deref()),
         Command::Completion { shell } => offline::completion(shell),
     }

@@ -27,6 +27,9 @@ pub async fn run(context: &Context, args: Status) -> Result<(), Failure> {
     let client = context.connect_quietly()?;
     if !args.watch {
         let look = look(&client).await;
+        if let Some(denial) = look.health.as_ref().err().filter(|fault| fault.is_denial()) {
+            return Err(denial.clone().into());
+        }
         show(context, &look);
         return judge(&look.view);
     }

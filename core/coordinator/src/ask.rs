@@ -344,7 +344,7 @@ impl Asking<'_> {
 /// content by its attempt, deletions by version.
 fn patience(options: &Options, request: &Request) -> Option<Duration> {
     match request {
-        Request::Lookup(_) | Request::Layout(_) => Some(options.lookup_patience),
+        Request::Lookup(_) | Request::Layout(_) | Request::Access(_) => Some(options.lookup_patience),
         Request::List(_) | Request::Find(_) | Request::Locate(_) => Some(options.change_patience),
         Request::Propose(proposal) => {
             let named = |command: &EncodedCommand| {
@@ -369,6 +369,7 @@ fn hopeless(codes: &BTreeSet<&'static str>, asked_for: Duration) -> bool {
     let leaderless = codes.contains(NO_LEADER) && codes.iter().all(|code| [NO_LEADER, UNREACHABLE].contains(code));
     only("PV-TRUST")
         || only(NO_SEARCH)
+        || only("PV-NO-KEYS")
         || (only("PV-NOT-MEMBER") && asked_for >= JOINING_MAX)
         || (leaderless && asked_for >= LEADERLESS_MAX)
 }

@@ -42,7 +42,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use pacsvault_keys::{Keyring, Keys};
 use pacsvault_model::{
-    catalog::{Command, Outcome, Rejection, SealedInstance, command::Attribute},
+    catalog::{Command, Outcome, SealedInstance, command::Attribute},
     encryption::Details,
     ids::{Digest, InstanceId, LogIndex, NodeId, ObjectKey, ProfileName, SiteName, Tenant, Uid, VersionNumber},
     layout::Layout,
@@ -53,7 +53,7 @@ use pacsvault_model::{
 };
 use pacsvault_ports::{
     env::{SharedEnv, blocking},
-    peer::{Call, Class, Fault, Find, FoundPage, Freshness, List, ListPage, Locate, Peer, Target},
+    peer::{Call, Class, Fault, Find, FoundPage, Freshness, List, ListPage, Locate, Peer, Target, rejected},
     trail::current_request,
 };
 
@@ -491,18 +491,4 @@ fn opened(keyring: Option<&Keyring>, mut sealed: SealedInstance) -> SealedInstan
         details.inspect_err(told).ok()
     });
     sealed
-}
-
-/// What a refusal by `apply` means to a writer.
-fn rejected(rejection: &Rejection) -> Fault {
-    let (class, code) = match rejection {
-        Rejection::Fenced { .. } => (Class::Retry, "PV-FENCED"),
-        Rejection::TooWeak { .. } => (Class::Retry, "PV-TOO-WEAK"),
-        Rejection::WindowClosed { .. } => (Class::Reject, "PV-WINDOW-CLOSED"),
-        Rejection::ClockAhead { .. } => (Class::Reject, "PV-CLOCK"),
-        Rejection::Unsettled => (Class::Retry, "PV-UNAVAILABLE"),
-        Rejection::NotFound(_) => (Class::NotFound, "PV-NOT-FOUND"),
-        _ => (Class::Reject, "PV-REJECTED"),
-    };
-    Fault::new(class, code, rejection.to_string())
 }

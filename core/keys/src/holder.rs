@@ -28,7 +28,7 @@ const FAILURES_BORNE: u32 = 2;
 #[derive(Default)]
 struct Present {
     keyring: Option<Arc<Keyring>>,
-    /// The file has fewer generations than `keyring`: somebody put back an old one.
+    /// The file lacks the newest generation of `keyring`: somebody put back an old one.
     older: bool,
     /// Looks that failed in a row, since when, and why.
     failed: Option<(u32, WallMillis, String)>,
@@ -92,7 +92,7 @@ impl Keys {
         match found {
             Err(Error::Read { .. }) if self.is_optional && present.keyring.is_none() => {}
             Ok(keyring) => {
-                let known = present.keyring.iter().flat_map(|known| known.generations.keys());
+                let known = present.keyring.iter().flat_map(|known| known.generations.keys().next_back());
                 present.older = known.copied().any(|number| !keyring.generations.contains_key(&number));
                 if !present.older && present.keyring.as_deref() != Some(&keyring) {
                     tracing::info!(newest = keyring.generations.keys().next_back(), "keyring read");

@@ -18,6 +18,7 @@ use pacsvault_model::{
     catalog::{
         Seal,
         command::{Attribute, SharedName, Wrapped},
+        govern::{PSEUDONYM_ID_BYTES, Pseudonym},
         query::Outdated,
     },
     encryption::{Details, Encryption, GENERATION_BYTES, generation},
@@ -118,7 +119,7 @@ impl Keyring {
         Self { cluster, generations: BTreeMap::from([(1, first)]), exported: None, names }
     }
 
-    /// The same with all generations up to `newest`, for whoever has the root key.
+    /// The same with all generations from its oldest up to `newest`, for whoever has the root key.
     ///
     /// # Errors
     /// [`Error::OtherRoot`].
@@ -126,7 +127,7 @@ impl Keyring {
         if root.0.derive("names", &[]) != self.names {
             return Err(Error::OtherRoot);
         }
-        for number in 1..=newest {
+        for number in self.generations.keys().next().copied().unwrap_or(1)..=newest {
             let new = || Generation { secret: root.generation(number), from };
             self.generations.entry(number).or_insert_with(new);
         }
@@ -261,6 +262,27 @@ impl Keyring {
         let name = SharedName { tenant: tenant.clone(), study: study.clone(), id: [0; 8] };
         let text = self.decrypt(tenant.as_str(), &shared_context(&name), encrypted)?;
         Ok(read(&text)?.attributes.into_iter().map(Attribute::from).collect())
+    }
+
+    /// Stands in the catalog for the patient who is called `ID` or `ID@ISSUER`.
+    pub fn pseudonym(&self, tenant: &Tenant, patient: &str) -> Pseudonym {
+        let (id, issuer) = patient.split_once('@').unwrap_or((patient, ""));
+        let of =
+            |last: &str| self.names.digest(&[b"patient", tenant.as_str().as_bytes(), id.as_bytes(), last.as_bytes()]);
+        let (of_id, of_both) = (of(""), of(issuer));
+        std::array::from_fn(|at| if at < PSEUDONYM_ID_BYTES { of_id[at] } else { of_both[at] })
+    }
+
+    /// A reason for the audit log. It outlives generations. `random` keeps the digest of one that was erased from confirming a guess.
+    pub fn seal_reason(&self, tenant: &Tenant, reason: &str, random: [u8; 16]) -> Bytes {
+        encrypt(&self.names.derive("reason", tenant.as_str().as_bytes()), &[], &[&random, reason.as_bytes()].concat())
+            .into()
+    }
+
+    /// What [`Keyring::seal_reason`] was given.
+    pub fn open_reason(&self, tenant: &Tenant, sealed: &[u8]) -> Option<String> {
+        let text = decrypt(&self.names.derive("reason", tenant.as_str().as_bytes()), &[], sealed).ok()?;
+        String::from_utf8(text.get(16..)?.to_vec()).ok()
     }
 
     /// The present generation, and a key that follows from it for the search database of one node. Whoever loses the generation loses

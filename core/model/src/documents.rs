@@ -4,6 +4,8 @@ use crate::ids::{Leaf, ObjectKey, Tenant, Uid};
 
 /// What a gateway keeps of a series for viewers. It can be made anew from the images.
 pub const SERIES_INDEX: &str = "application/vnd.pacsvault.series-index";
+/// What a program keeps for a while for itself, such as a benchmark.
+pub const SCRATCH: &str = "application/vnd.pacsvault.scratch";
 /// The correction of a study: its attributes count in place of those of all images of the study. Its versions are the history of that.
 pub const CORRECTION: &str = "application/vnd.pacsvault.correction";
 /// Other Patient IDs. In a correction: the IDs in the images that it is meant for, with `\` between them. Without it, all are meant.
@@ -16,4 +18,9 @@ pub const MEANT_PATIENTS: u32 = 0x0010_1000;
 pub fn correction_of(tenant: &Tenant, study: &Uid) -> ObjectKey {
     let name = "correction".parse().expect("a sound name");
     ObjectKey::in_study(tenant.clone(), study.clone(), Leaf::Document(name))
+}
+
+/// Whether content of this type is no record of anybody. Writers may delete it, and nothing keeps it.
+pub fn is_disposable(media_type: &str) -> bool {
+    [SERIES_INDEX, SCRATCH].contains(&media_type)
 }

@@ -486,6 +486,56 @@ impl fmt::Display for Collection {
     }
 }
 
+/// A tenant, or one of its studies or buckets: `tenant`, `tenant/study` or `tenant/@bucket`.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Extent {
+    /// Owner.
+    pub tenant: Tenant,
+    /// All of the owner's when absent.
+    pub collection: Option<Collection>,
+}
+
+impl Extent {
+    /// All of a tenant.
+    pub fn all(tenant: &Tenant) -> Self {
+        Self { tenant: tenant.clone(), collection: None }
+    }
+
+    /// The study or bucket of an object.
+    pub fn of(key: &ObjectKey) -> Self {
+        Self { tenant: key.tenant.clone(), collection: Some(key.collection()) }
+    }
+
+    /// One study.
+    pub fn of_study(tenant: &Tenant, study: Uid) -> Self {
+        Self { tenant: tenant.clone(), collection: Some(Collection::Study(study)) }
+    }
+
+    /// The study that it is, if it is one.
+    pub fn study(&self) -> Option<&Uid> {
+        if let Some(Collection::Study(study)) = &self.collection { Some(study) } else { None }
+    }
+}
+
+impl FromStr for Extent {
+    type Err = Error;
+    fn from_str(text: &str) -> Result<Self, Error> {
+        let Some((tenant, name)) = text.split_once('/') else { return Ok(Self::all(&text.parse()?)) };
+        let collection = match name.strip_prefix('@') {
+            Some(bucket) => Collection::Bucket(bucket.parse()?),
+            None => Collection::Study(name.parse()?),
+        };
+        Ok(Self { tenant: tenant.parse()?, collection: Some(collection) })
+    }
+}
+
+impl fmt::Display for Extent {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.tenant.fmt(f)?;
+        self.collection.iter().try_for_each(|collection| write!(f, "/{collection}"))
+    }
+}
+
 /// The name under which content is stored and found.
 ///
 /// Text form: `tenant/study/series/instance`, `tenant/study/@/document`, or `tenant/@bucket/name`.

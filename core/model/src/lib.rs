@@ -7,6 +7,7 @@
 //! [`encryption`], [`shard`], [`health`], [`catalog`], [`receipt`] (what is decided); [`wire`] (how all of it is written); beside them
 //! [`codes`] (errors and warnings, explained) and [`probe`] (marks for the simulator).
 
+pub mod audit;
 pub mod batch;
 pub mod catalog;
 pub mod checksum;
@@ -20,6 +21,7 @@ pub mod layout;
 pub mod limits;
 pub mod merkle;
 pub mod origin;
+pub mod policy;
 pub mod probe;
 pub mod receipt;
 pub mod shard;

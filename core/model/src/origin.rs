@@ -11,6 +11,8 @@ use crate::ids::{Error, NodeName};
 pub const REQUEST_ID_BYTES_MAX: usize = 64;
 /// Longest name of the person or system that a principal acts for.
 pub const ON_BEHALF_OF_BYTES_MAX: usize = 255;
+/// How the subjects of people begin.
+pub const PERSON: &str = "user/";
 
 /// Who was authenticated, as the certificate says.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -21,6 +23,8 @@ pub enum Principal {
     Gateway(String),
     /// A person or tool that administers.
     Operator(String),
+    /// A person or tool that reads the audit log.
+    Auditor(String),
 }
 
 impl fmt::Display for Principal {
@@ -29,6 +33,7 @@ impl fmt::Display for Principal {
             Self::Node(name) => write!(f, "node/{name}"),
             Self::Gateway(name) => write!(f, "gateway/{name}"),
             Self::Operator(name) => write!(f, "operator/{name}"),
+            Self::Auditor(name) => write!(f, "auditor/{name}"),
         }
     }
 }
@@ -44,6 +49,7 @@ impl FromStr for Principal {
             "node" => Ok(Self::Node(name)),
             "gateway" => Ok(Self::Gateway(name.to_string())),
             "operator" => Ok(Self::Operator(name.to_string())),
+            "auditor" => Ok(Self::Auditor(name.to_string())),
             _ => Err(bad()),
         }
     }
@@ -84,7 +90,8 @@ impl fmt::Display for RequestId {
 pub struct Origin {
     /// Who was authenticated.
     pub principal: Principal,
-    /// The person or system that the principal acts for, by its own word; empty: itself. At most [`ON_BEHALF_OF_BYTES_MAX`] bytes.
+    /// The person or system that the principal acts for, by its own word, but `user/NAME` by a token only; empty: itself.
+    /// At most [`ON_BEHALF_OF_BYTES_MAX`] bytes.
     pub on_behalf_of: String,
     /// In which request.
     pub request: RequestId,
@@ -94,6 +101,11 @@ impl Origin {
     /// Of what `principal` does for itself.
     pub fn new(principal: Principal, request: RequestId) -> Self {
         Self { principal, on_behalf_of: String::new(), request }
+    }
+
+    /// Who has proven to be the one who asks: a person, else the certificate.
+    pub fn proven(&self) -> String {
+        if self.on_behalf_of.starts_with(PERSON) { self.on_behalf_of.clone() } else { self.principal.to_string() }
     }
 }
 

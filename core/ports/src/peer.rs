@@ -9,7 +9,7 @@ use std::{borrow::Cow, sync::Arc, time::Duration};
 use bytes::Bytes;
 use pacsvault_model::{
     catalog::{
-        Outcome, SealedInstance,
+        Outcome, Rejection, SealedInstance,
         command::{Attribute, DrainTarget, JoinNode},
     },
     health::{
@@ -22,7 +22,7 @@ use pacsvault_model::{
     },
     layout::{Layout, VolumeState},
     shard::{DurableShard, ShardHeader, ShardId},
-    wire::Proposal,
+    wire::{Proposal, v1},
 };
 pub use pacsvault_model::{codes::Class, origin::Principal};
 
@@ -45,6 +45,41 @@ impl Fault {
     pub fn new(class: Class, code: &'static str, message: impl Into<String>) -> Self {
         Self { class, code, message: message.into() }
     }
+
+    /// Whether it says that who asks may not, or must sign in.
+    pub fn is_denial(&self) -> bool {
+        self.class == Class::Reject && matches!(self.code, "PV-DENIED" | "PV-SIGN-IN" | "PV-STEP-UP")
+    }
+}
+
+/// What a refusal by the catalog means to who proposed the command.
+pub fn rejected(rejection: &Rejection) -> Fault {
+    let (class, code) = match rejection {
+        Rejection::Fenced { .. } => (Class::Retry, "PV-FENCED"),
+        Rejection::TooWeak { .. } => (Class::Retry, "PV-TOO-WEAK"),
+        Rejection::WindowClosed { .. } => (Class::Reject, "PV-WINDOW-CLOSED"),
+        Rejection::ClockAhead { .. } => (Class::Reject, "PV-CLOCK"),
+        Rejection::Unsettled => (Class::Retry, "PV-UNAVAILABLE"),
+        Rejection::NotFound(_) => (Class::NotFound, "PV-NOT-FOUND"),
+        Rejection::Changed(_) => (Class::Retry, "PV-CHANGED"),
+        Rejection::UpgradePending { .. } => (Class::Reject, "PV-UPGRADE-PENDING"),
+        Rejection::Impossible(_) => (Class::Reject, "PV-IMPOSSIBLE"),
+        Rejection::Held(_) => (Class::Reject, "PV-HELD"),
+        Rejection::Retained(_) => (Class::Reject, "PV-RETAINED"),
+        Rejection::Stopped(_) => (Class::Reject, "PV-DELETIONS-STOPPED"),
+        Rejection::Unapproved(_) => (Class::Reject, "PV-APPROVAL"),
+        Rejection::Revoked(_) => (Class::Reject, "PV-DENIED"),
+        _ => (Class::Reject, "PV-REJECTED"),
+    };
+    Fault::new(class, code, rejection.to_string())
+}
+
+/// The first refusal among `outcomes`, as an error.
+///
+/// # Errors
+/// See [`rejected`].
+pub fn accepted(outcomes: &[Outcome]) -> Result<(), Fault> {
+    outcomes.iter().try_for_each(|it| if let Outcome::Rejected(why) = it { Err(rejected(why)) } else { Ok(()) })
 }
 
 /// Write one shard durably.
@@ -503,6 +538,20 @@ calls! {
         ScrubNow(Option<VolumeId>) => Accepted,
         /// See the type. One proof per shard, in order.
         VerifyShards(VerifyShards) => Vec<ShardProof>,
+        /// See `governance.proto`.
+        Access(Box<v1::AccessRequest>) => Box<v1::AccessReply>,
+        /// See `governance.proto`.
+        Overview(Box<v1::OverviewRequest>) => Box<v1::OverviewReply>,
+        /// See `governance.proto`.
+        Explain(Box<v1::ExplainRequest>) => Box<v1::ExplainReply>,
+        /// See `governance.proto`.
+        Audit(Box<v1::AuditRequest>) => Box<v1::AuditReply>,
+        /// See `governance.proto`.
+        PlaceHold(Box<v1::PlaceHoldRequest>) => Box<v1::PlaceHoldReply>,
+        /// See `governance.proto`.
+        Emergency(Box<v1::EmergencyRequest>) => Box<v1::EmergencyReply>,
+        /// See `governance.proto`.
+        Remains(Box<v1::RemainsRequest>) => Box<v1::RemainsReply>,
     }
 }
 
@@ -519,6 +568,11 @@ impl Request {
                     | Self::Locate(_)
                     | Self::Find(_)
                     | Self::Outdated(_)
+                    | Self::Access(_)
+                    | Self::Overview(_)
+                    | Self::Explain(_)
+                    | Self::Audit(_)
+                    | Self::Remains(_)
                     | Self::Status
                     | Self::Health
                     | Self::WhatIf(_)
@@ -581,4 +635,9 @@ impl<P: Peer + ?Sized> PeerExt for P {}
 pub trait Service: Send + Sync + 'static {
     /// Answers one request of `caller`, as its certificate says. Dropping the future abandons the request.
     fn handle(&self, caller: Principal, request: Request) -> BoxFuture<'static, Result<Reply, Fault>>;
+
+    /// Refuses early an upload whose seal would be refused, so that it takes no room. The seal decides.
+    fn before_upload(&self, _caller: Principal, _tenant: &Tenant) -> BoxFuture<'static, Result<(), Fault>> {
+        Box::pin(std::future::ready(Ok(())))
+    }
 }

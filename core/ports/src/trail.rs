@@ -3,20 +3,60 @@
 //! A [`Trail`] stands for what the present task is done for. Who answers a request enters its trail; who hands a part of the work
 //! to another task lets that task [`follow`](Trail::follow); who calls another node sends [`current_request`] along.
 //!
-//! **Invariants.** An id names and decides nothing. Tasks that outlive their request follow no trail.
+//! It also carries the [`Actor`]: whom the work is done for.
+//!
+//! **Invariants.** An id names and decides nothing. An actor is a claim, which the node that answers checks.
+//! Tasks that outlive their request follow no trail.
 
-use std::{cell::RefCell, sync::OnceLock};
+use std::{
+    cell::RefCell,
+    sync::{Arc, OnceLock, PoisonError, RwLock},
+};
 
 pub use pacsvault_model::origin::RequestId;
 
+use pacsvault_model::origin::Principal;
 use tracing::Span;
 
 thread_local! {
     static CURRENT: RefCell<Option<RequestId>> = const { RefCell::new(None) };
+    static ACTOR: RefCell<Option<Arc<Actor>>> = const { RefCell::new(None) };
 }
 
 /// For processes that do one thing and end.
 static OF_PROCESS: OnceLock<RequestId> = OnceLock::new();
+static ACTOR_OF_PROCESS: RwLock<Option<Arc<Actor>>> = RwLock::new(None);
+
+/// Whom a request is made for, besides the holder of the certificate. What is not said is empty.
+#[derive(Clone, Default, PartialEq, Eq)]
+pub struct Actor {
+    /// The caller that a node coordinates for. It counts from nodes only.
+    pub principal: Option<Principal>,
+    /// The system at a door, such as `ae/CT1`.
+    pub door: String,
+    /// A person's token.
+    pub token: String,
+    /// One of [`pacsvault_model::policy::PURPOSES`].
+    pub purpose: String,
+    /// Whom content is sent to, if not to who asks.
+    pub recipient: String,
+}
+
+impl std::fmt::Debug for Actor {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Actor <redacted>")
+    }
+}
+
+/// Whom this is done for: of the trail entered, else of the process.
+pub fn current_actor() -> Option<Arc<Actor>> {
+    ACTOR.with_borrow(Clone::clone).or_else(|| ACTOR_OF_PROCESS.read().unwrap_or_else(PoisonError::into_inner).clone())
+}
+
+/// From now on this process asks for `actor`.
+pub fn act_for(actor: Actor) {
+    *ACTOR_OF_PROCESS.write().unwrap_or_else(PoisonError::into_inner) = Some(Arc::new(actor));
+}
 
 /// The request that this is done for: of the trail entered, else of the process.
 pub fn current_request() -> Option<RequestId> {
@@ -34,20 +74,22 @@ pub fn name_process(id: RequestId) {
 pub struct Trail {
     id: Option<RequestId>,
     span: Span,
+    actor: Option<Arc<Actor>>,
 }
 
 impl Default for Trail {
     fn default() -> Self {
-        Self { id: None, span: Span::none() }
+        Self { id: None, span: Span::none(), actor: None }
     }
 }
 
 /// Gives the thread back what it was working on.
-struct Before(Option<RequestId>);
+struct Before(Option<RequestId>, Option<Arc<Actor>>);
 
 impl Drop for Before {
     fn drop(&mut self) {
         CURRENT.set(self.0.take());
+        ACTOR.set(self.1.take());
     }
 }
 
@@ -55,19 +97,25 @@ impl Trail {
     /// The trail of request `id`, which asks for `operation`: a name from a list, such as a method of the API.
     pub fn of(id: RequestId, operation: &str) -> Self {
         // Whoever makes a trace of spans asks for the request that they belong to.
-        let _before = Before(CURRENT.replace(Some(id.clone())));
+        let _before = Before(CURRENT.replace(Some(id.clone())), ACTOR.take());
         let span = tracing::error_span!("request", %id, operation);
-        Self { id: Some(id), span }
+        Self { id: Some(id), span, actor: None }
     }
 
     /// The trail that this task is on.
     pub fn current() -> Self {
-        Self { id: CURRENT.with_borrow(Clone::clone), span: Span::current() }
+        Self { id: CURRENT.with_borrow(Clone::clone), span: Span::current(), actor: ACTOR.with_borrow(Clone::clone) }
+    }
+
+    /// The same trail, for this actor or for none.
+    #[must_use]
+    pub fn acting(self, actor: Option<Actor>) -> Self {
+        Self { actor: actor.map(Arc::new), ..self }
     }
 
     /// Does a piece of work on this trail.
     pub fn enter<T>(&self, work: impl FnOnce() -> T) -> T {
-        let _before = Before(CURRENT.replace(self.id.clone()));
+        let _before = Before(CURRENT.replace(self.id.clone()), ACTOR.replace(self.actor.clone()));
         self.span.in_scope(work)
     }
 

@@ -6,6 +6,7 @@
 //!   console to whom it serves: there, a token is needed.
 //! - With a token everybody shows it, from this machine too. It is compared in constant time, and never leaves this file: a browser
 //!   keeps a proof of it that ends after [`SESSION_LASTS`].
+//! - A person's token is only passed on: the vault says whose it is. What anybody may see, the policy says.
 //! - The file is read for every decision, so a new token holds at once and ends every session of the old one.
 
 use std::{
@@ -16,7 +17,13 @@ use std::{
 };
 
 use http::{HeaderMap, header};
-use pacsvault_model::ids::WallMillis;
+use pacsvault_model::{ids::WallMillis, wire::v1::Oidc};
+use pacsvault_ports::{
+    peer::{Class, Fault},
+    trail::Actor,
+};
+
+use crate::oidc::Login;
 
 /// How long a browser stays signed in: a working day.
 const SESSION_LASTS: Duration = Duration::from_secs(12 * 3_600);
@@ -24,6 +31,11 @@ const SESSION_LASTS: Duration = Duration::from_secs(12 * 3_600);
 const TOKEN_CHARS_MIN: usize = 24;
 /// Name of the cookie. Browsers share it among the ports of a host, so one login serves all nodes of a machine.
 const COOKIE: &str = "pacsvault_console";
+/// Cookies with a person's token, and with the secret of a sign-in that is under way.
+const PERSON_COOKIE: &str = "pacsvault_person";
+const LOGIN_COOKIE: &str = "pacsvault_login";
+/// Where a person begins to sign in, and comes back to.
+pub const OIDC_PATH: &str = "/sign-in/oidc";
 /// Keeps proofs apart from whatever else might be made of the token.
 const PROOF_CONTEXT: &str = "pacsvault 2026-12-19 console session";
 /// What a proxy adds to the requests that it passes on.
@@ -75,12 +87,36 @@ impl Gate {
             return if here && !is_passed_on(headers) { Ok(()) } else { Err(Refusal::NotFromHere) };
         };
         let bearer = text(headers, header::AUTHORIZATION).and_then(|value| value.strip_prefix("Bearer "));
-        let cookies = headers.get_all(header::COOKIE).iter().filter_map(|value| value.to_str().ok());
-        let mut proofs =
-            cookies.flat_map(|value| value.split("; ")).filter_map(|pair| pair.strip_prefix(COOKIE)?.strip_prefix('='));
+        let mut proofs = cookies(headers, COOKIE);
         let shown =
             bearer.is_some_and(|given| is_same(given, &token)) || proofs.any(|proof| proves(proof, &token, now));
         if shown { Ok(()) } else { Err(Refusal::NoToken) }
+    }
+
+    /// Whom a request to `door` is made for: a person, whose token nobody has verified yet, or whom [`Gate::admit`] lets in.
+    ///
+    /// # Errors
+    /// [`Refusal`]: neither.
+    pub fn actor(
+        &self,
+        door: &str,
+        from: Option<SocketAddr>,
+        headers: &HeaderMap,
+        now: WallMillis,
+    ) -> Result<Actor, Refusal> {
+        let purpose =
+            text(headers, header::HeaderName::from_static("pacsvault-purpose")).unwrap_or_default().to_owned();
+        let bearer = text(headers, header::AUTHORIZATION).and_then(|value| value.strip_prefix("Bearer "));
+        let mut tokens = bearer.into_iter().chain(cookies(headers, PERSON_COOKIE));
+        if let Some(token) = tokens.find(|token| token.starts_with("ey") && token.split('.').count() == 3) {
+            return Ok(Actor { token: token.to_owned(), purpose, ..Actor::default() });
+        }
+        self.admit(from, headers, now)?;
+        Ok(Actor {
+            door: format!("{door}/{}", if self.asks() { "token" } else { "local" }),
+            purpose,
+            ..Actor::default()
+        })
     }
 
     /// The cookie of somebody who gave the right token.
@@ -109,6 +145,47 @@ impl Gate {
         }
         Ok(Some(token.to_owned()))
     }
+}
+
+/// Answers a request for [`OIDC_PATH`] with where the browser goes next, and its cookie. It blocks.
+///
+/// # Errors
+/// There is no provider, or it refuses.
+pub fn sign_in_person(
+    oidc: Option<&Oidc>,
+    scheme: &str,
+    headers: &HeaderMap,
+    query: &str,
+) -> Result<(String, String), Fault> {
+    let oidc = oidc
+        .ok_or_else(|| Fault::new(Class::Reject, "PV-SIGN-IN", "the policy names no provider: see docs/access.md"))?;
+    let said = |name| text(headers, header::HeaderName::from_static(name));
+    let (scheme, host) = (said("x-forwarded-proto").unwrap_or(scheme), said("x-forwarded-host").or(said("host")));
+    let login = Login::new(format!("{scheme}://{}{OIDC_PATH}", host.unwrap_or_default()));
+    // Lax, since the browser comes from the provider's page.
+    let rules = format!("Path=/; HttpOnly; SameSite=Lax{}", if scheme == "https" { "; Secure" } else { "" });
+    if query.is_empty() {
+        return Ok((login.url(oidc, &[])?, format!("{LOGIN_COOKIE}={}; {rules}; Max-Age=600", login.secret)));
+    }
+    let secret = cookies(headers, LOGIN_COOKIE).next().unwrap_or_default().to_owned();
+    let tokens = Login { secret, ..login }.finish(oidc, query)?;
+    Ok(("/".to_owned(), format!("{PERSON_COOKIE}={}; {rules}; Max-Age={}", tokens.id_token, tokens.left().as_secs())))
+}
+
+/// The cookie that makes a browser forget a person.
+pub fn sign_out_person() -> http::HeaderValue {
+    format!("{PERSON_COOKIE}=; Path=/; Max-Age=0").parse().expect("letters and signs")
+}
+
+/// A page that says below its heading why it is shown.
+pub fn with_refusal(page: &str, why: &str) -> String {
+    let why = why.replace('&', "&amp;").replace('<', "&lt;");
+    page.replacen("</h1>", &format!("</h1><p class=\"trouble\" role=\"alert\">{why}</p>"), 1)
+}
+
+fn cookies<'a>(headers: &'a HeaderMap, name: &'a str) -> impl Iterator<Item = &'a str> {
+    let all = headers.get_all(header::COOKIE).iter().filter_map(|value| value.to_str().ok());
+    all.flat_map(|value| value.split("; ")).filter_map(move |pair| pair.strip_prefix(name)?.strip_prefix('='))
 }
 
 /// `SameSite=Strict`: no other page makes a browser send it. Not `Secure`: this port has no TLS.

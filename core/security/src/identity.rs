@@ -105,13 +105,13 @@ impl Identity {
         format!("{SCHEME}{}/{}/{}", self.cluster, self.role, self.name)
     }
 
-    /// Who the holder is to the catalog. `None` for roles that ask for nothing yet (auditors).
+    /// Who the holder is to the catalog. `None` for a name that no node can have.
     pub fn principal(&self) -> Option<Principal> {
         match self.role {
             Role::Node => self.name.parse().ok().map(Principal::Node),
             Role::Gateway => Some(Principal::Gateway(self.name.clone())),
             Role::Operator => Some(Principal::Operator(self.name.clone())),
-            Role::Auditor => None,
+            Role::Auditor => Some(Principal::Auditor(self.name.clone())),
         }
     }
 

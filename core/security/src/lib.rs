@@ -10,11 +10,13 @@
 //! Modules: [`identity`] (what a certificate says), [`pki`] (the development authority), [`credentials`] (files of this
 //! process), [`expiry`] (when they end), [`tls`] (rustls settings), [`gate`] (who may look at a page), [`signature`] (signed receipts).
 
+pub mod checkpoint;
 pub mod credentials;
 mod error;
 pub mod expiry;
 pub mod gate;
 pub mod identity;
+pub mod oidc;
 pub mod pki;
 pub mod signature;
 pub mod tls;

@@ -32,7 +32,7 @@ const CONTEXT: &[u8] = b"pacsvault receipt v1\0";
 pub struct Signer {
     key: EcdsaKeyPair,
     identity: Identity,
-    chain: Vec<CertificateDer<'static>>,
+    pub(crate) chain: Vec<CertificateDer<'static>>,
 }
 
 impl Signer {
@@ -53,7 +53,12 @@ impl Signer {
 
     /// Signature over an encoded receipt.
     pub fn sign(&self, payload: &[u8]) -> Vec<u8> {
-        let signature = self.key.sign(&SystemRandom::new(), &contextual(payload));
+        self.sign_whole(&contextual(payload))
+    }
+
+    /// Signature over a text that begins with what it is.
+    pub(crate) fn sign_whole(&self, text: &[u8]) -> Vec<u8> {
+        let signature = self.key.sign(&SystemRandom::new(), text);
         signature.expect("signing with a checked key fails only without memory or randomness").as_ref().to_vec()
     }
 

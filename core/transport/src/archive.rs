@@ -6,7 +6,7 @@
 //! cleanly; every other end drops the upload, which abandons it. Bytes are passed on as they come: per transfer one
 //! message is held here, the rest is bounded by the coordinator and by HTTP/2 windows.
 
-use std::{collections::VecDeque, pin::Pin};
+use std::{collections::VecDeque, pin::Pin, sync::Arc};
 
 use futures::{Stream, stream};
 use pacsvault_coordinator::{Coordinator, Download, GetQuery, PutHeader, ShardCheck, ShardFinding, Stored};
@@ -21,7 +21,7 @@ use pacsvault_model::{
     origin::Principal,
     wire::{Invalid, failures_messages, fixed, on_behalf_of, optional_text, parse, raw, required, text, version},
 };
-use pacsvault_ports::peer::{Class, Fault, Freshness, List, Lookup, Scope};
+use pacsvault_ports::peer::{Class, Fault, Freshness, List, Lookup, Scope, Service};
 use pacsvault_proto::v1::{self, archive_server::Archive};
 use tokio::time::timeout;
 use tonic::{Request, Response, Status, Streaming};
@@ -35,13 +35,14 @@ type Replies<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 /// The service over one coordinator.
 pub struct ArchiveService {
+    node: Arc<dyn Service>,
     coordinator: Coordinator,
 }
 
 impl ArchiveService {
-    /// A service of `coordinator`.
-    pub fn new(coordinator: Coordinator) -> Self {
-        Self { coordinator }
+    /// A service of `coordinator`, which runs in `node`.
+    pub fn new(node: Arc<dyn Service>, coordinator: Coordinator) -> Self {
+        Self { node, coordinator }
     }
 
     async fn find(
@@ -62,6 +63,7 @@ impl ArchiveService {
             return Err(Refusal::from(Invalid::new("header", "must be the first message")).status());
         };
         let header = put_header(header).map_err(refused)?;
+        self.node.before_upload(caller.clone(), &header.key.tenant).await.map_err(|fault| status_of(&fault))?;
         let mut upload = self.coordinator.acting_for(caller, "").begin_put(header);
         while let Some(part) = next_part(&mut stream).await? {
             let v1::put_request::Part::Data(data) = part else {

@@ -16,7 +16,7 @@ use hyper::body::{Body, Frame, Incoming, SizeHint};
 use metrics::{Counter, counter, histogram};
 use pacsvault_ports::{
     peer::{Class, Fault},
-    trail::{RequestId, Trail},
+    trail::{Actor, RequestId, Trail},
 };
 use pacsvault_security::Identity;
 use tonic::Status;
@@ -71,6 +71,12 @@ impl Call {
         let given = (named.is_none() && !is_chatter).then(|| RequestId::new(rand::random()));
         let operation = operation(path, method);
         let trail = named.or_else(|| given.clone()).map_or_else(Trail::default, |id| Trail::of(id, operation));
+        let mut actor = if is_chatter { Actor::default() } else { crate::actor::read(headers) };
+        if method.is_none() {
+            // This node's coordinator asks in the caller's name.
+            actor.principal = peer.principal();
+        }
+        let trail = trail.acting(Some(actor).filter(|actor| *actor != Actor::default()));
         Self { operation, peer, began: Instant::now(), is_chatter, trail, given, sent_bytes: 0, over: false }
     }
 

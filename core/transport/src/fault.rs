@@ -10,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-use pacsvault_model::{catalog::Rejection, wire::Invalid};
+use pacsvault_model::wire::Invalid;
 use pacsvault_ports::peer::{Class, Fault};
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, FieldViolation, StatusExt};
@@ -56,7 +56,9 @@ const TABLE: [(Class, Code, &str, Option<Duration>); 7] = [
 ];
 
 /// Refusals that gRPC has a finer code for than `FAILED_PRECONDITION`.
-const FINER: [(&str, Code); 6] = [
+const FINER: [(&str, Code); 8] = [
+    ("PV-SIGN-IN", Code::Unauthenticated),
+    ("PV-STEP-UP", Code::Unauthenticated),
     (INVALID, Code::InvalidArgument),
     ("PV-SIZE-MISMATCH", Code::InvalidArgument),
     ("PV-DIGEST-MISMATCH", Code::InvalidArgument),
@@ -94,22 +96,6 @@ impl Refusal {
             }
         }
     }
-}
-
-/// What a refusal by the catalog means to who proposed the command.
-pub fn rejected(rejection: &Rejection) -> Fault {
-    let (class, code) = match rejection {
-        Rejection::Fenced { .. } => (Class::Retry, "PV-FENCED"),
-        Rejection::TooWeak { .. } => (Class::Retry, "PV-TOO-WEAK"),
-        Rejection::WindowClosed { .. } => (Class::Reject, "PV-WINDOW-CLOSED"),
-        Rejection::ClockAhead { .. } => (Class::Reject, "PV-CLOCK"),
-        Rejection::NotFound(_) => (Class::NotFound, "PV-NOT-FOUND"),
-        Rejection::Changed(_) => (Class::Retry, "PV-CHANGED"),
-        Rejection::UpgradePending { .. } => (Class::Reject, "PV-UPGRADE-PENDING"),
-        Rejection::Impossible(_) => (Class::Reject, "PV-IMPOSSIBLE"),
-        _ => (Class::Reject, "PV-REJECTED"),
-    };
-    Fault::new(class, code, rejection.to_string())
 }
 
 /// The status that carries `fault`.
@@ -200,6 +186,9 @@ fn intern(text: &str) -> &'static str {
 
 #[cfg(test)]
 mod tests {
+    use pacsvault_model::catalog::Rejection;
+    use pacsvault_ports::peer::rejected;
+
     use super::*;
 
     #[test]

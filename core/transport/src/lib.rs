@@ -11,6 +11,7 @@
 //! ([`frames`], [`methods`]), so that shards are not copied on their way; the streaming `Archive`, health and
 //! reflection run on tonic.
 
+mod actor;
 pub mod archive;
 pub mod call;
 pub mod client;

@@ -33,7 +33,7 @@ use hyper::{
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use pacsvault_ports::{
     peer::{Class, Fault},
-    trail::current_request,
+    trail::{current_actor, current_request},
 };
 use pacsvault_security::tls::{SERVER_NAME, refusal};
 use rustls::{ClientConfig, pki_types::ServerName};
@@ -156,6 +156,9 @@ impl Link {
         request.headers_mut().insert(header::TE, HeaderValue::from_static("trailers"));
         if let Some(id) = current_request().and_then(|id| HeaderValue::from_str(id.as_str()).ok()) {
             request.headers_mut().insert(REQUEST_ID, id);
+        }
+        if let Some(actor) = current_actor().filter(|_| !request.uri().path().starts_with("/pacsvault.v1.Shards/")) {
+            crate::actor::write(&actor, request.headers_mut());
         }
         // A connection that closed since it was looked up gives the request back: that one may go to a new connection.
         let mut again = true;

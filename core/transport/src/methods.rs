@@ -80,10 +80,17 @@ pub enum Method {
     MayStop,
     ScrubNow,
     VerifyShards,
+    Access,
+    Overview,
+    Explain,
+    Audit,
+    PlaceHold,
+    Emergency,
+    Remains,
 }
 
 /// Path, method, kind for authorization, lane.
-const METHODS: [(&str, Method, Kind, Lane); 26] = [
+const METHODS: [(&str, Method, Kind, Lane); 33] = [
     ("/pacsvault.v1.Shards/PutShard", Method::PutShard, Kind::Shards, Lane::Bulk),
     ("/pacsvault.v1.Shards/GetShard", Method::GetShard, Kind::Shards, Lane::Bulk),
     ("/pacsvault.v1.Consensus/Raft", Method::Raft, Kind::Consensus, Lane::Consensus),
@@ -111,6 +118,13 @@ const METHODS: [(&str, Method, Kind, Lane); 26] = [
     ("/pacsvault.v1.Admin/MayStop", Method::MayStop, Kind::Administer, Lane::Control),
     ("/pacsvault.v1.Admin/ScrubNow", Method::ScrubNow, Kind::Administer, Lane::Control),
     ("/pacsvault.v1.Admin/VerifyShards", Method::VerifyShards, Kind::Prove, Lane::Control),
+    ("/pacsvault.v1.Governance/Access", Method::Access, Kind::Governance, Lane::Control),
+    ("/pacsvault.v1.Governance/Overview", Method::Overview, Kind::Governance, Lane::Control),
+    ("/pacsvault.v1.Governance/Explain", Method::Explain, Kind::Governance, Lane::Control),
+    ("/pacsvault.v1.Governance/Audit", Method::Audit, Kind::Governance, Lane::Control),
+    ("/pacsvault.v1.Governance/PlaceHold", Method::PlaceHold, Kind::Governance, Lane::Control),
+    ("/pacsvault.v1.Governance/Emergency", Method::Emergency, Kind::Governance, Lane::Control),
+    ("/pacsvault.v1.Governance/Remains", Method::Remains, Kind::Governance, Lane::Control),
 ];
 
 impl Method {
@@ -198,6 +212,13 @@ pub fn encode_request(request: Request) -> Result<(Method, Payload), Fault> {
             (Method::ScrubNow, Payload::of(&v1::ScrubNowRequest { volume }))
         }
         Request::VerifyShards(verify) => (Method::VerifyShards, encoded::<v1::VerifyShardsRequest, _>(verify)),
+        Request::Access(it) => (Method::Access, Payload::of(it)),
+        Request::Overview(it) => (Method::Overview, Payload::of(it)),
+        Request::Explain(it) => (Method::Explain, Payload::of(it)),
+        Request::Audit(it) => (Method::Audit, Payload::of(it)),
+        Request::PlaceHold(it) => (Method::PlaceHold, Payload::of(it)),
+        Request::Emergency(it) => (Method::Emergency, Payload::of(it)),
+        Request::Remains(it) => (Method::Remains, Payload::of(it)),
         other => {
             let text = format!("{other:?} does not travel");
             return Err(Fault::new(Class::Reject, crate::fault::NO_METHOD, text));
@@ -254,6 +275,13 @@ pub fn decode_request(method: Method, caller: &Principal, frames: Frames) -> Par
             Request::ScrubNow(volume)
         }
         Method::VerifyShards => Request::VerifyShards(decoded::<v1::VerifyShardsRequest, _>(frames)?),
+        Method::Access => Request::Access(read(frames)?),
+        Method::Overview => Request::Overview(read(frames)?),
+        Method::Explain => Request::Explain(read(frames)?),
+        Method::Audit => Request::Audit(read(frames)?),
+        Method::PlaceHold => Request::PlaceHold(read(frames)?),
+        Method::Emergency => Request::Emergency(read(frames)?),
+        Method::Remains => Request::Remains(read(frames)?),
     })
 }
 
@@ -292,6 +320,13 @@ pub fn encode_reply(reply: &Reply) -> Result<Payload, Fault> {
         Reply::VerifyShards(proofs) => {
             Payload::of(&v1::VerifyShardsReply { proofs: proofs.iter().map(v1::ShardProof::from).collect() })
         }
+        Reply::Access(it) => Payload::of(it),
+        Reply::Overview(it) => Payload::of(it),
+        Reply::Explain(it) => Payload::of(it),
+        Reply::Audit(it) => Payload::of(it),
+        Reply::PlaceHold(it) => Payload::of(it),
+        Reply::Emergency(it) => Payload::of(it),
+        Reply::Remains(it) => Payload::of(it),
         other => return Err(Fault::new(Class::Bug, "PV-BUG", format!("{other:?} does not travel"))),
     })
 }
@@ -336,5 +371,12 @@ fn parse_reply(method: Method, frames: Frames) -> Parsed<Reply> {
         Method::VerifyShards => {
             Reply::VerifyShards(parse_all("proofs", read::<v1::VerifyShardsReply>(frames)?.proofs)?)
         }
+        Method::Access => Reply::Access(read(frames)?),
+        Method::Overview => Reply::Overview(read(frames)?),
+        Method::Explain => Reply::Explain(read(frames)?),
+        Method::Audit => Reply::Audit(read(frames)?),
+        Method::PlaceHold => Reply::PlaceHold(read(frames)?),
+        Method::Emergency => Reply::Emergency(read(frames)?),
+        Method::Remains => Reply::Remains(read(frames)?),
     })
 }

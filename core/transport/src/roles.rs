@@ -1,4 +1,4 @@
-//! Who may ask what: one table of request kinds and roles.
+//! Which kind of certificate may ever ask what: one table. In which tenant it may, the policy says (`node/governance`).
 //!
 //! **Invariants.** A request whose kind and role are not paired in [`ALLOWED`] never reaches the service. The role comes
 //! from the caller's certificate, which the handshake has verified, and from nothing else. What commands a gateway
@@ -10,7 +10,7 @@
 //! the newest of its key, an honest gateway that writes the same content is answered with it and drops its own shards
 //! (sealing is idempotent by content). Scrubbing and `verify` find such a record, its `coordinator` names the culprit's
 //! certificate, and deleting it lets the content be written again; that name is therefore taken from the certificate and
-//! cannot be another's. A gateway cannot make content undeletable, nor fence, join or stop nodes.
+//! cannot be another's. A gateway cannot fence, join or stop nodes.
 //!
 //! **What an operator is not trusted with.** What nodes find out themselves (that one is silent, that a shard is damaged,
 //! where a stripe has been brought to) is not taken from people: a slip there would count shards that are not there.
@@ -48,21 +48,24 @@ pub enum Kind {
     Healing,
     /// Prove shards from the disk.
     Prove,
+    /// Access, audit and retention.
+    Governance,
 }
 
 /// One row per kind: the roles that may. "Nodes all" keeps forwarding between nodes simple; a node's key can do
 /// anything in its cluster anyway, since nodes apply the log.
-const ALLOWED: [(Kind, &[Role], &str); 10] = [
+const ALLOWED: [(Kind, &[Role], &str); 11] = [
     (Kind::Shards, &[Role::Node, Role::Gateway], "read or write shards"),
     (Kind::Catalog, &[Role::Node, Role::Gateway, Role::Operator], "read the catalog"),
     (Kind::Propose, &[Role::Node, Role::Gateway, Role::Operator], "change the catalog"),
     (Kind::Consensus, &[Role::Node], "take part in consensus"),
-    (Kind::Status, &[Role::Node, Role::Gateway, Role::Operator], "see the cluster's status"),
+    (Kind::Status, &Role::ALL, "see the cluster's status"),
     (Kind::Join, &[Role::Node], "join the cluster"),
     (Kind::Administer, &[Role::Node, Role::Operator], "administer the cluster"),
     (Kind::Archive, &[Role::Node, Role::Gateway, Role::Operator], "store or read studies"),
     (Kind::Healing, &[Role::Node], "take part in healing"),
     (Kind::Prove, &[Role::Node, Role::Operator], "have shards proven from the disk"),
+    (Kind::Governance, &Role::ALL, "ask about access, audit and retention"),
 ];
 
 /// The caller, if `identity` may ask for `kind`.
@@ -90,6 +93,11 @@ fn check_commands<'a>(caller: &Principal, commands: impl IntoIterator<Item = &'a
         }
         (Principal::Gateway(name), command) => check_gateway(name, command),
         (Principal::Operator(name), command) => check_operator(name, command),
+        (Principal::Auditor(name), _) => Err(denied(format!("auditor {name} changes nothing"))),
+        // It gives up shards for others that nobody here can compare with them. The leader's coordinator asks its own node next.
+        (Principal::Node(_), Command::Replace(_)) => {
+            Err(Fault::new(Class::Retry, "PV-NOT-LEADER", "only the leader itself re-encodes"))
+        }
         // A node proposes what healing needs, and forwards what others proposed to it.
         (Principal::Node(_), _) => Ok(()),
     })
@@ -123,6 +131,7 @@ fn check_operator(name: &str, command: &Command) -> Result<(), Fault> {
         | Command::SetProfile { .. }
         | Command::Seal(_)
         | Command::Rewrap(_)
+        | Command::Govern(_)
         | Command::Delete { .. }
         | Command::RetryQuarantined
         | Command::UnfenceVolume { .. }
@@ -145,7 +154,7 @@ fn check_gateway(name: &str, command: &Command) -> Result<(), Fault> {
         false => Err(denied(format!("gateway {name} may not seal in the name of {:?}", seal.coordinator))),
     };
     match command {
-        Command::Delete { .. } | Command::Settle(_) => Ok(()),
+        Command::Delete { .. } | Command::Settle(_) | Command::Govern(_) => Ok(()),
         Command::Seal(seal) => is_own(seal),
         Command::Stage(stage) => is_own(&stage.seal),
         // Refused until someone decides otherwise, also what a later version adds.

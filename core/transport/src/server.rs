@@ -161,7 +161,7 @@ impl Server {
         let (_, health) = tonic_health::server::health_reporter();
         let mut routes = Routes::new(health).add_service(reflection);
         if let Some(coordinator) = archive {
-            let archive = ArchiveServer::new(ArchiveService::new(coordinator));
+            let archive = ArchiveServer::new(ArchiveService::new(service.clone(), coordinator));
             routes = routes.add_service(archive.max_decoding_message_size(MESSAGE_BYTES_MAX));
         }
         let shared = Arc::new(Shared::new(service, routes));

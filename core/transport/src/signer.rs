@@ -27,7 +27,8 @@ impl CertificateSigner {
         Ok(())
     }
 
-    fn signer(&self) -> Arc<Signer> {
+    /// The signer of now.
+    pub fn signer(&self) -> Arc<Signer> {
         self.0.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 }

@@ -1,7 +1,8 @@
 //! The door for DIMSE: who may come in, and on what both sides agree.
 //!
 //! **Invariants.** A peer that says nothing, or nothing sensible, holds a place among its like only, and not for long: associations that
-//! were agreed on have places of their own. What a peer may do follows from its title as configured; titles prove nothing, so where that
+//! were agreed on have places of their own. What a peer may do follows from its title, by the configuration and the policy;
+//! titles prove nothing, so where that
 //! matters TLS with certificates is asked for.
 
 use std::{
@@ -12,17 +13,21 @@ use std::{
     time::Duration,
 };
 
-use pacsvault_ports::BoxFuture;
+use pacsvault_ports::{
+    BoxFuture,
+    trail::{Actor, Trail},
+};
 use tokio::{
     io::{AsyncRead, AsyncWrite, AsyncWriteExt},
     net::{TcpListener, TcpStream},
+    sync::OnceCell,
     task::JoinSet,
 };
 use tokio_rustls::TlsAcceptor;
 
 use super::{
     association::{Association, Context, Patience, Request, Service},
-    command::{field, status},
+    command::{DESTINATION, field, status},
     pdu::{Answered, Event, Incoming, PDU_BYTES, Proposed, Rejection, Terms},
 };
 use crate::{
@@ -206,7 +211,7 @@ async fn agree<S: AsyncRead + AsyncWrite + Send + Unpin + 'static>(
     let titles = (terms.calling.clone(), terms.called.clone());
     let association = Association::new(titles, contexts, Box::new(writer), terms.pdu_bytes);
     tracing::info!(%from, peer = terms.calling, program = terms.implementation, "association");
-    let services: Arc<dyn Service> = Arc::new(Services { gateway: gateway.clone(), peer });
+    let services: Arc<dyn Service> = Arc::new(Services { gateway: gateway.clone(), peer, may_store: OnceCell::new() });
     let gateway = gateway.clone();
     Ok(Some(Box::pin(async move {
         let gauge = metrics::gauge!("pacsvault_gateway_associations");
@@ -279,11 +284,17 @@ pub struct Services {
     pub gateway: Arc<Gateway>,
     /// What the peer may do.
     pub peer: Peer,
+    /// Set when the vault had nothing against its first image.
+    pub may_store: OnceCell<()>,
 }
 
 impl Service for Services {
     fn serve(self: Arc<Self>, request: Request) -> BoxFuture<'static, io::Result<()>> {
-        Box::pin(async move {
+        let mut actor = Actor { door: format!("ae/{}", request.association.peer), ..Actor::default() };
+        if request.command.field() == field::MOVE {
+            actor.recipient = format!("ae/{}", request.command.0.ascii(DESTINATION));
+        }
+        Box::pin(Trail::current().acting(Some(actor)).follow(async move {
             let class = request.context()?.class.clone();
             let asked = request.command.field();
             let is_query = |field: u16| QUERIES.iter().any(|(uid, _, serves)| *uid == class && *serves == field);
@@ -302,7 +313,7 @@ impl Service for Services {
                     request.answer(&answer.comment("this operation is not served for this class")).await
                 }
             }
-        })
+        }))
     }
 }
 

@@ -14,7 +14,10 @@ use std::{
 use futures::{StreamExt, stream};
 use pacsvault_client::Source;
 use pacsvault_coordinator::{GetQuery, PutHeader};
-use pacsvault_model::ids::{BucketName, ObjectKey, Place, Tenant, Uid};
+use pacsvault_model::{
+    documents::SCRATCH,
+    ids::{BucketName, ObjectKey, Place, Tenant, Uid},
+};
 use pacsvault_ports::peer::{Class, Fault, Scope};
 use pacsvault_runtime::wall_now;
 use serde::{Deserialize, Serialize};
@@ -147,7 +150,7 @@ impl Gateway {
     async fn keep(&self, tenant: &Tenant, job: &Job) -> Result<(), Fault> {
         let failed = |error: serde_json::Error| Fault::new(Class::Bug, "PV-BUG", error.to_string());
         let text = serde_json::to_vec(job).map_err(failed)?;
-        let header = PutHeader::new(job.key(tenant)?, "application/json");
+        let header = PutHeader::new(job.key(tenant)?, SCRATCH);
         self.client.put(header, &Source::from(bytes::Bytes::from(text)), &|_| {}).await.map(drop)
     }
 

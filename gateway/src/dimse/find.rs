@@ -153,6 +153,7 @@ impl Services {
 /// What who asked is told.
 pub fn status_of(fault: &Fault) -> u16 {
     match fault.class {
+        Class::Reject if fault.is_denial() => status::NOT_ALLOWED,
         Class::Reject => status::MISMATCH,
         Class::Retry | Class::Unknown | Class::Exhausted => status::NO_RESOURCES,
         Class::NotFound | Class::Corrupt | Class::Bug => status::NOT_UNDERSTOOD,

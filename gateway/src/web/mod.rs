@@ -1,14 +1,15 @@
 //! DICOMweb and the study browser (`SPEC: PS3.18`), under `/dicom-web`.
 //!
 //! `media` reads what clients accept, `multipart` writes answers of several parts. `store` is STOW-RS, `search` QIDO-RS, `retrieve` WADO-RS,
-//! `pages` the browser.
+//! `pages` the browser, `people` whom it is all done for.
 //!
-//! **Invariants.** Nobody is answered whom [`Gate`] does not admit, besides the page to sign in. An answer that breaks off is cut off, never
+//! **Invariants.** Nobody is answered whom neither [`Gate`] nor the vault knows, besides the page to sign in. An answer that breaks off is cut off, never
 //! ended as if it were whole.
 
 mod media;
 mod multipart;
 mod pages;
+mod people;
 mod retrieve;
 mod search;
 mod store;
@@ -37,7 +38,7 @@ use hyper_util::{
 };
 use pacsvault_ports::peer::{Class, Fault};
 use pacsvault_runtime::wall_now;
-use pacsvault_security::gate::{Gate, Refusal};
+use pacsvault_security::gate::{Gate, OIDC_PATH, Refusal};
 use serde_json::json;
 use tokio::{io, net::TcpListener};
 use tokio_rustls::TlsAcceptor;
@@ -79,6 +80,8 @@ impl Failure {
 impl From<Fault> for Failure {
     fn from(fault: Fault) -> Self {
         let status = match fault.class {
+            Class::Reject if fault.code == "PV-DENIED" => StatusCode::FORBIDDEN,
+            Class::Reject if fault.is_denial() => StatusCode::UNAUTHORIZED,
             Class::NotFound => StatusCode::NOT_FOUND,
             Class::Reject => StatusCode::BAD_REQUEST,
             Class::Retry | Class::Unknown | Class::Exhausted => StatusCode::SERVICE_UNAVAILABLE,
@@ -91,7 +94,8 @@ impl From<Fault> for Failure {
 impl IntoResponse for Failure {
     fn into_response(self) -> Response {
         let body = json!({"error": self.message}).to_string();
-        (self.status, [(header::CONTENT_TYPE, "application/json")], body).into_response()
+        let challenge = (self.status == StatusCode::UNAUTHORIZED).then_some([(header::WWW_AUTHENTICATE, "Bearer")]);
+        (self.status, challenge, [(header::CONTENT_TYPE, "application/json")], body).into_response()
     }
 }
 
@@ -145,6 +149,10 @@ fn routes() -> Router<Shared> {
         .route("/", get(pages::browser))
         .route("/assets/{name}", get(pages::asset))
         .route("/sign-in", post(pages::sign_in))
+        .route(OIDC_PATH, get(people::sign_in))
+        .route("/api/account", get(people::account))
+        .route("/sign-out", post(people::sign_out))
+        .route("/emergency", get(pages::emergency).post(people::emergency))
 }
 
 /// Lets in whom the gate admits, and tells browsers which other pages may ask.
@@ -162,21 +170,16 @@ async fn admit(State(shared): State<Shared>, request: Request, next: Next) -> Re
         let why = "pages from elsewhere store nothing here; `[web] origins` names those that may";
         Failure::new(StatusCode::FORBIDDEN, why).into_response()
     } else {
-        match shared.gate.admit(from, request.headers(), wall_now()) {
-            Ok(()) => {
-                request.extensions().get().into_iter().for_each(Pass::admit);
-                next.run(request).await
+        match shared.gate.actor("web", from, request.headers(), wall_now()) {
+            _ if path.starts_with("/sign-") || path.starts_with("/assets/") => next.run(request).await,
+            Ok(actor) => people::serve(&shared, actor, request, next).await,
+            Err(Refusal::NoToken) if is_get && path == "/" => pages::sign_in_page(),
+            Err(Refusal::NotFromHere) if is_get && path == "/" => {
+                (StatusCode::UNAUTHORIZED, pages::sign_in_page()).into_response()
             }
-            Err(_) if path == "/sign-in" || path.starts_with("/assets/") => next.run(request).await,
-            Err(Refusal::NoToken) if is_get && path == "/" => pages::sign_in_page().into_response(),
             Err(why) => {
-                let failure = Failure::new(
-                    StatusCode::UNAUTHORIZED,
-                    format!("{why}; see `[web] token_file` in its configuration"),
-                );
-                let mut response = failure.into_response();
-                response.headers_mut().insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
-                response
+                let text = format!("{why}; show a person's token, or see `[web] token_file` in its configuration");
+                Failure::new(StatusCode::UNAUTHORIZED, text).into_response()
             }
         }
     };
@@ -184,7 +187,7 @@ async fn admit(State(shared): State<Shared>, request: Request, next: Next) -> Re
         let headers = response.headers_mut();
         headers.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin);
         headers.insert(header::ACCESS_CONTROL_ALLOW_METHODS, HeaderValue::from_static("GET, POST, OPTIONS"));
-        let asked = "accept, authorization, content-type, range, if-none-match";
+        let asked = "accept, authorization, content-type, range, if-none-match, pacsvault-purpose";
         headers.insert(header::ACCESS_CONTROL_ALLOW_HEADERS, HeaderValue::from_static(asked));
         headers
             .insert(header::ACCESS_CONTROL_EXPOSE_HEADERS, HeaderValue::from_static("content-location, etag, warning"));

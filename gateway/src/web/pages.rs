@@ -8,8 +8,9 @@ use axum::{
     response::{Html, IntoResponse, Redirect, Response},
 };
 use pacsvault_model::{ids::Uid, layout::Failures};
-use pacsvault_ports::peer::Scope;
+use pacsvault_ports::peer::{Fault, Scope};
 use pacsvault_runtime::wall_now;
+use pacsvault_security::gate::with_refusal;
 use serde::Deserialize;
 use serde_json::json;
 
@@ -23,7 +24,17 @@ const ASSETS: [(&str, &str, &str); 2] = [
     ("browser.css", "text/css", include_str!("assets/browser.css")),
 ];
 
-fn page(text: &'static str) -> Response {
+/// The forms.
+pub const SIGN_IN: &str = include_str!("assets/sign-in.html");
+pub const EMERGENCY: &str = include_str!("assets/emergency.html");
+
+/// A form again, with why it failed.
+pub fn refused(form: &str, fault: Fault) -> Response {
+    let page = page(with_refusal(form, &fault.message));
+    (Failure::from(fault).status, page).into_response()
+}
+
+fn page(text: impl IntoResponse) -> Response {
     ([(header::CONTENT_SECURITY_POLICY, POLICY)], Html(text)).into_response()
 }
 
@@ -34,7 +45,12 @@ pub async fn browser() -> Response {
 
 /// Asks for the token.
 pub fn sign_in_page() -> Response {
-    page(include_str!("assets/sign-in.html"))
+    page(SIGN_IN)
+}
+
+/// Asks for a patient and a reason.
+pub async fn emergency() -> Response {
+    page(EMERGENCY)
 }
 
 /// A script or style.

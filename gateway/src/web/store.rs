@@ -57,6 +57,7 @@ impl Outcome {
             Err(Refusal::Broken(error)) => {
                 return Err(Failure::new(StatusCode::BAD_REQUEST, format!("the upload broke off: {error}")));
             }
+            Err(Refusal::Vault(_, fault)) if fault.is_denial() && self.stored.is_empty() => return Err(fault.into()),
             Err(refusal) => {
                 tracing::warn!(%refusal, "an image was not stored");
                 // `SPEC: PS3.18 §10.5.3.2`: no resources, or not understood.
@@ -110,7 +111,8 @@ pub async fn store(
     let study = path.get("study").map(|study| study.parse()).transpose().map_err(|error| bad(format!("{error}")))?;
     let kind = headers.get(header::CONTENT_TYPE).and_then(|kind| kind.to_str().ok()).unwrap_or_default().to_owned();
     let (config, base) = (shared.gateway.config(), base(&headers));
-    let sender = || Sender { peer: &config.others, name: "DICOMweb".to_owned(), study: study.clone() };
+    shared.gateway.before_upload(&config.others.tenant).await?;
+    let sender = || Sender { peer: &config.others, study: study.clone() };
     let bytes = body.into_data_stream().map_err(io::Error::other);
     let mut outcome = Outcome::default();
     let is_described = kind.to_ascii_lowercase().contains("application/dicom+");

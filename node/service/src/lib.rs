@@ -6,7 +6,7 @@
 //! - A volume that failed, in this life or an earlier one, takes no writes any more and is reported to the log as fenced.
 //! - Shard bytes are deleted only by [`sweep`], on the authority of a log entry or a linearizable read.
 //!
-//! Left to others: who may ask what (`transport`), what a command means (`catalog`), when bytes are durable (`volume`).
+//! Left to others: who may ask what (`transport`, `governance`), what a command means (`catalog`), when bytes are durable (`volume`).
 
 pub mod local;
 pub mod member;
@@ -30,6 +30,7 @@ use pacsvault_model::{
     health::Pace,
     ids::{ClusterId, Incarnation, NodeId, NodeName, SiteName, VolumeId},
     layout::{Roles, VolumeState},
+    policy::Policy,
 };
 use pacsvault_ports::{
     BoxFuture,
@@ -136,6 +137,8 @@ pub struct Node {
     watched: RwLock<Vec<WarningSource>>,
     /// Answers searches, on nodes that keep a database for them.
     search: OnceLock<Arc<dyn Search>>,
+    /// Of a cluster that this node founds.
+    first_policy: OnceLock<Policy>,
 }
 
 impl Node {
@@ -168,12 +171,18 @@ impl Node {
             distrusted: RwLock::new(BTreeMap::new()),
             watched: RwLock::default(),
             search: OnceLock::new(),
+            first_policy: OnceLock::new(),
         })
     }
 
     /// Lets `search` answer searches. The first one stays.
     pub fn search_with(&self, search: Arc<dyn Search>) {
         let _ = self.search.set(search);
+    }
+
+    /// A cluster that this node founds has `policy` from its first entry on. Without one it begins as an upgraded one does.
+    pub fn found_with(&self, policy: Policy) {
+        let _ = self.first_policy.set(policy);
     }
 
     /// Lets `source` speak in [`Node::warnings`].

@@ -19,7 +19,11 @@ use std::{
 
 use pacsvault_consensus::Replica;
 use pacsvault_model::{
-    catalog::{Command, Outcome, Rejection, command::JoinNode},
+    catalog::{
+        Command, Outcome, Rejection,
+        command::JoinNode,
+        govern::{GOVERNANCE_VERSION, Govern},
+    },
     ids::{ClusterId, LayoutVersion, LogIndex, NodeId, Span, WallMillis},
     layout::{
         Profile,
@@ -332,9 +336,13 @@ impl Node {
             default_profile: profiles[0].name.clone(),
         };
         let origin = Origin { principal: caller, ..replica.origin() };
-        let commands = [init, Command::JoinNode(self.introduction())];
+        let mut commands = vec![init, Command::JoinNode(self.introduction())];
+        if let Some(policy) = self.first_policy.get() {
+            commands
+                .extend([Command::Activate { version: GOVERNANCE_VERSION }, Govern::SetPolicy(policy.clone()).into()]);
+        }
         let outcomes = replica.propose(Proposal::new(origin, commands)).await?;
-        match outcomes.last() {
+        match outcomes.get(1) {
             Some(Outcome::Joined(node)) if *node == FOUNDER => Ok(()),
             Some(Outcome::Rejected(why)) => Err(Fault::new(Class::Reject, "PV-REJECTED", why.to_string())),
             other => Err(Fault::new(Class::Bug, "PV-BUG", format!("founding answered {other:?}"))),

@@ -17,6 +17,8 @@
 //! holder: a sweep costs it a retry, never data. That no copy goes that is about to be named again is argued in
 //! [`crate::stale`].
 //!
+//! Of content under a hold or retention a stale copy goes only when the named holder has proven its own: a relocation is a node's word.
+//!
 //! Only a volume that the catalog gives to this very node is swept.
 
 use std::{
@@ -27,22 +29,30 @@ use std::{
 
 use metrics::counter;
 use pacsvault_model::{
-    catalog::{Error, SealedInstance, View, query},
+    catalog::{
+        Error, SealedInstance, View,
+        govern::{self, keep},
+        query,
+    },
     health::held,
-    ids::{InstanceId, LogIndex, VolumeId, WallMillis},
+    ids::{Digest, Extent, InstanceId, LogIndex, VolumeId, WallMillis},
     layout::{Layout, NodeState, survival::survives},
     limits::{RELOCATE_WINDOW_MILLIS, WRITE_WINDOW_MILLIS},
     shard::ShardId,
 };
 use pacsvault_ports::{
     env::blocking,
-    peer::{Class, Fault, Freshness},
+    peer::{Class, Fault, Freshness, PeerExt, ShardProof, Target, VerifyShards},
 };
 
 use crate::{Node, OwnVolume, stale::Stale};
 
 /// Shards judged per round: one page of the inventory, so that a sweep never holds a volume for long.
 const PAGE_SHARDS: usize = 1_000;
+/// How often a resting sweeper looks whether somebody waits for it.
+const LOOK_EVERY: Duration = Duration::from_secs(3);
+/// How long a holder has to prove one shard.
+const PROVEN_WITHIN: Duration = Duration::from_secs(5);
 /// After this long, copies found stale by one pass can be freed by the next; with a margin for catalog time, which lags behind.
 const RIPE_AFTER: Duration = Duration::from_millis(RELOCATE_WINDOW_MILLIS + 15_000);
 
@@ -105,9 +115,9 @@ impl Node {
     /// Sweeps all volumes every `every`, for ever; sooner when a pass found stale copies, so that a drained volume, or one that
     /// shards were moved away from, has room soon.
     pub async fn run_sweeper(self: Arc<Self>, every: Duration) {
-        let mut pause = every;
+        let (mut pause, mut purges) = (every, 0);
         loop {
-            self.env.sleep(pause).await;
+            purges = self.rest(pause, purges).await;
             let mut freed = 0;
             for own in self.volumes.values() {
                 match self.sweep(own).await {
@@ -121,6 +131,28 @@ impl Node {
             }
             pause = next_pause(every, pause, freed, self.stale.values().any(Stale::waits));
         }
+    }
+
+    /// Waits for `pause`, or until people have asked for more than so many `purges`: they wait for those shards to go.
+    async fn rest(&self, mut pause: Duration, purges: u64) -> u64 {
+        loop {
+            self.env.sleep(pause.min(LOOK_EVERY)).await;
+            pause = pause.saturating_sub(LOOK_EVERY);
+            let state = self.replica().and_then(|replica| govern::state(replica.view().as_ref()).ok());
+            let now = state.map_or(purges, |state| state.purges);
+            if pause.is_zero() || now != purges {
+                return now;
+            }
+        }
+    }
+
+    /// Whether `volume` has this shard of the stripe with this root.
+    async fn is_proven(&self, shard: ShardId, (volume, root): (VolumeId, Digest)) -> bool {
+        let layout = self.replica().and_then(|replica| replica.layout());
+        let Some(node) = layout.as_ref().and_then(|layout| layout.node_of(volume)) else { return false };
+        let target = Target { address: node.address.clone(), name: Some(node.name.clone()) };
+        let proofs = self.peer.ask(&target, VerifyShards { volume, shards: vec![shard] }, PROVEN_WITHIN).await;
+        proofs.is_ok_and(|proofs| proofs == [ShardProof::Sound(root)])
     }
 
     /// One pass over a volume; returns how many shards were freed.
@@ -165,8 +197,13 @@ impl Node {
         let judged = blocking(self.env.as_ref(), judging).await;
         let stopping = || Fault::new(Class::Retry, "PV-STOPPING", "the node is stopping");
         let catalog = |error: Error| Fault::new(Class::Bug, "PV-CATALOG", error.to_string());
-        let (page, Judged { by_authority, copies }) = judged.ok_or_else(stopping)?.map_err(catalog)?;
+        let (page, Judged { by_authority, mut copies, kept }) = judged.ok_or_else(stopping)?.map_err(catalog)?;
         let ripe = stale.judged(&page, &copies.keys().copied().collect::<BTreeSet<_>>(), time);
+        for (shard, named) in ripe.iter().filter_map(|shard| kept.get_key_value(shard)).collect::<Vec<_>>() {
+            if !self.is_proven(*shard, *named).await {
+                copies.remove(shard);
+            }
+        }
         let mut swept = 0;
         for (authority, shards) in by_authority {
             swept += own.volume.delete(shards, authority).await.map_err(Fault::from)?;
@@ -198,6 +235,8 @@ struct Judged {
     by_authority: BTreeMap<LogIndex, Vec<ShardId>>,
     /// Stale copies.
     copies: BTreeMap<ShardId, LogIndex>,
+    /// Of those whose content must stay: the holder that is named, and the root of the stripe.
+    kept: BTreeMap<ShardId, (VolumeId, Digest)>,
 }
 
 fn mark_kept(shard: ShardId, on: VolumeId, sealed: Option<&SealedInstance>) {
@@ -213,7 +252,7 @@ fn mark_kept(shard: ShardId, on: VolumeId, sealed: Option<&SealedInstance>) {
 
 /// Looks up and judges each shard of a page, which is in order. It blocks.
 fn judge_page(view: &dyn View, page: &[ShardId], on: VolumeId, ground: &Ground<'_>) -> Result<Judged, Error> {
-    let mut judged = Judged::default();
+    let (mut judged, policy) = (Judged::default(), govern::access::policy(view)?);
     let mut known: Option<(InstanceId, Option<SealedInstance>)> = None;
     for shard in page {
         if known.as_ref().is_none_or(|(instance, _)| *instance != shard.instance) {
@@ -232,6 +271,12 @@ fn judge_page(view: &dyn View, page: &[ShardId], on: VolumeId, ground: &Ground<'
             }
             Verdict::Stale(authority) => {
                 judged.copies.insert(*shard, authority);
+                if let Some(SealedInstance { seal, .. }) = sealed
+                    && keep::kept(view, &policy, &Extent::of(&seal.key))?.is_some()
+                {
+                    let stripe = &seal.stripes[shard.stripe.0 as usize];
+                    judged.kept.insert(*shard, (stripe.placement[usize::from(shard.shard.0)], stripe.shard_root));
+                }
             }
         }
     }

@@ -8,7 +8,7 @@ use std::{collections::BTreeSet, sync::Arc};
 use bytes::Bytes;
 use pacsvault_consensus::Replica;
 use pacsvault_model::{
-    catalog::{Command, Outcome, Relocate, query},
+    catalog::{COMMANDS_VERSION, Command, Outcome, Relocate, command::JoinNode, govern::Govern, query},
     checksum::chunk_crcs,
     ids::{Digest, InstanceId, NodeId, ShardIndex, StripeIndex, VolumeId, WallMillis},
     layout::{NodeState, VolumeState, profile::Code},
@@ -220,6 +220,20 @@ async fn a_copy_left_behind_is_swept_when_its_stripe_is_whole_elsewhere() {
     let (replica, bed, _) = left_behind(&own).await;
     assert_eq!(swept_at(&replica, &bed, &own, START).await, 1);
     assert!(held(&own).await.is_empty());
+}
+
+#[tokio::test]
+async fn a_copy_of_what_is_held_is_not_swept_on_a_nodes_word_that_it_has_moved() {
+    let own = own_volume();
+    let (replica, bed, moved) = left_behind(&own).await;
+    replica.apply(START, catalog::upgrade());
+    let join = JoinNode { version: COMMANDS_VERSION, ..catalog::join(6) };
+    applied(&replica, START, Command::JoinNode(join));
+    applied(&replica, START, relocate(moved, spare(0), ALL, volume(6)));
+    applied(&replica, START, Govern::Hold("main".parse().unwrap(), "case".into(), Bytes::new()).into());
+    assert_eq!(swept_at(&replica, &bed, &own, START).await, 0);
+    applied(&replica, START, Govern::Release("main".parse().unwrap(), "case".into()).into());
+    assert_eq!(bed.node.sweep(&own).await, Ok(1));
 }
 
 #[tokio::test]

@@ -30,10 +30,14 @@ use pacsvault_model::{
     health::{Loss, report::Health},
     ids::{ClusterId, VolumeId, WallMillis},
     layout::{Layout, NodeState},
+    wire::v1,
 };
-use pacsvault_ports::peer::{Call, Class, Fault, GetHealth, GetStatus, Peer, PeerExt, Target};
+use pacsvault_ports::{
+    peer::{Call, Class, Fault, GetHealth, GetStatus, Peer, PeerExt, Target},
+    trail::Trail,
+};
 use pacsvault_runtime::wall_now;
-use pacsvault_security::gate::{Gate, Refusal};
+use pacsvault_security::gate::{Gate, OIDC_PATH, Refusal, sign_in_person, sign_out_person, with_refusal};
 use pacsvault_service::Node;
 use pacsvault_view::{ANSWER_WITHIN, ClusterView, Look, json as told};
 use serde_json::{Value, json};
@@ -120,6 +124,7 @@ impl Console {
         guarded
             .route("/console/{file}", get(asset))
             .route("/sign-in", post(sign_in))
+            .route(OIDC_PATH, get(sign_in_by_provider))
             .route("/sign-out", post(sign_out))
             .with_state(self)
     }
@@ -207,6 +212,7 @@ fn found(result: Result<Value, Fault>) -> Response {
         Ok(value) => (StatusCode::OK, value),
         Err(fault) => {
             let status = match fault.class {
+                _ if fault.is_denial() => StatusCode::FORBIDDEN,
                 Class::NotFound => StatusCode::NOT_FOUND,
                 Class::Reject => StatusCode::BAD_REQUEST,
                 Class::Retry | Class::Unknown | Class::Exhausted => StatusCode::SERVICE_UNAVAILABLE,
@@ -229,9 +235,46 @@ async fn guard(State(console): State<Arc<Console>>, request: Request, next: Next
     let from = request.extensions().get::<CameFrom>().map(|from| from.0);
     // No browser speaks HTTP/1.0, and proxies do that add nothing to a request.
     let passed_on = request.version() < Version::HTTP_11 && !console.gate.asks();
-    match console.gate.admit(from.filter(|_| !passed_on), request.headers(), wall_now()) {
-        Ok(()) => next.run(request).await,
-        Err(refusal) => refuse(&refusal, request.uri().path() == "/"),
+    let is_page = request.uri().path() == "/";
+    let actor = match console.gate.actor("console", from.filter(|_| !passed_on), request.headers(), wall_now()) {
+        Ok(actor) => actor,
+        Err(refusal) => return refuse(&refusal, is_page),
+    };
+    let served = async {
+        match console.ask(Box::new(v1::AccessRequest { needs_role: true, ..v1::AccessRequest::default() })).await {
+            Ok(_) => next.run(request).await,
+            Err(fault) if fault.is_denial() => {
+                let mut response = if fault.code == "PV-SIGN-IN" {
+                    refuse(&Refusal::NoToken, is_page)
+                } else if is_page {
+                    denied(&fault)
+                } else {
+                    found(Err(fault))
+                };
+                response.headers_mut().append(header::SET_COOKIE, sign_out_person());
+                response
+            }
+            Err(fault) => found(Err(fault)),
+        }
+    };
+    Trail::current().acting(Some(actor)).follow(served).await
+}
+
+fn denied(fault: &Fault) -> Response {
+    answer(StatusCode::FORBIDDEN, "text/html; charset=utf-8", with_refusal(SIGN_IN, &fault.message))
+}
+
+async fn sign_in_by_provider(
+    State(console): State<Arc<Console>>,
+    headers: HeaderMap,
+    RawQuery(query): RawQuery,
+) -> Response {
+    let access = console.ask(Box::<v1::AccessRequest>::default()).await;
+    let next = move || sign_in_person(access?.oidc.as_ref(), "http", &headers, &query.unwrap_or_default());
+    match tokio::task::spawn_blocking(next).await {
+        Ok(Ok((location, cookie))) => lead_to(&location, &cookie),
+        Ok(Err(fault)) => denied(&fault),
+        Err(_) => StatusCode::SERVICE_UNAVAILABLE.into_response(),
     }
 }
 
@@ -265,7 +308,7 @@ async fn sign_in(State(console): State<Arc<Console>>, request: Request) -> Respo
     };
     let given = parse(&form).find(|(name, _)| name == "token").map(|(_, value)| value);
     match console.gate.sign_in(given.as_deref().unwrap_or_default(), wall_now()) {
-        Ok(cookie) => to_the_page(&cookie),
+        Ok(cookie) => lead_to("/", &cookie),
         Err(refusal) => {
             tracing::warn!(from, "somebody did not give the console's token");
             refuse(&refusal, true)
@@ -274,12 +317,14 @@ async fn sign_in(State(console): State<Arc<Console>>, request: Request) -> Respo
 }
 
 async fn sign_out() -> Response {
-    to_the_page(&Gate::sign_out())
+    let mut response = lead_to("/", &Gate::sign_out());
+    response.headers_mut().append(header::SET_COOKIE, sign_out_person());
+    response
 }
 
-fn to_the_page(cookie: &str) -> Response {
+fn lead_to(location: &str, cookie: &str) -> Response {
     let mut response = answer(StatusCode::SEE_OTHER, "text/plain", "");
-    let fields = [(header::LOCATION, "/"), (header::SET_COOKIE, cookie)];
+    let fields = [(header::LOCATION, location), (header::SET_COOKIE, cookie)];
     response
         .headers_mut()
         .extend(HeaderMap::from_iter(fields.into_iter().filter_map(|(name, value)| Some((name, value.parse().ok()?)))));

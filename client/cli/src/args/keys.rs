@@ -28,6 +28,11 @@ pub enum Key {
         after_help = "Example:\n  pacsvault key rewrap\n\nNodes with keys do this by themselves. Needs an operator's certificate and the keyring."
     )]
     Rewrap,
+    /// Take the generations that nothing needs any more out of the keyring
+    #[command(
+        after_help = "Example:\n  pacsvault key rotate && ... && pacsvault key rewrap && pacsvault key retire\n\nThen no keyring opens what erased studies have left on disks and in copies of them. The root key\nstill does, and is needed if the catalog is ever lost: it must be on paper."
+    )]
+    Retire,
     /// Split the root key into shares for paper: some of them together give all keys back
     #[command(
         after_help = "Examples:\n  pacsvault key export --keyring pki/keyring.toml --shares 5 --threshold 3\n  pacsvault key export --out ./shares\n\nGive the shares to different people, in different buildings. Fewer than the threshold tell nothing.\nThen recovery.key can go: `pacsvault key import` makes it again. Shares stay good after rotations; those\nof two exports do not fit together."

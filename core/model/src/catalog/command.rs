@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
+use super::govern::{GOVERNANCE_VERSION, Govern};
 use super::lease::Lease;
 use super::staged::{STAGING_VERSION, Settle, Stage};
 use crate::encryption::{Details, Encryption, Salt};
@@ -16,7 +17,7 @@ use crate::origin::Origin;
 use crate::shard::ShardId;
 
 /// The newest version of commands and formats that this build understands; [`Command::version`] is never above it.
-pub const COMMANDS_VERSION: u32 = 2;
+pub const COMMANDS_VERSION: u32 = 3;
 
 /// A change to the catalog.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -65,7 +66,7 @@ pub enum Command {
     },
     /// Makes a written instance true and visible.
     Seal(Box<Seal>),
-    /// Marks one version, or all versions, of a key as deleted. The only authority to delete shard bytes.
+    /// Deletes one version, or all versions, of a key: into the trash, where its tenant has one.
     Delete {
         /// Which key.
         key: ObjectKey,
@@ -148,6 +149,8 @@ pub enum Command {
     Stage(Box<Stage>),
     /// Makes a staged seal a version, or forgets it.
     Settle(Settle),
+    /// Access, audit and retention.
+    Govern(Box<Govern>),
 }
 
 impl Command {
@@ -176,6 +179,7 @@ impl Command {
             | Self::EndLease(_)
             | Self::Rewrap(_) => 1,
             Self::Stage(_) | Self::Settle(_) => STAGING_VERSION,
+            Self::Govern(_) => GOVERNANCE_VERSION,
         }
     }
 }
@@ -474,6 +478,23 @@ pub enum Rejection {
     /// A write of the same key is staged. Ask again when it is settled.
     #[error("another write of this key is about to end; nothing was changed, try again")]
     Unsettled,
+    /// A legal hold forbids it.
+    #[error("{0}")]
+    Held(String),
+    /// Retention forbids it.
+    #[error("{0}")]
+    Retained(String),
+    /// A burst has stopped deleting in this tenant.
+    #[error(
+        "tenant {0} has deleted too much within an hour; nothing more goes before an operator says `pacsvault trash resume --tenant {0}`"
+    )]
+    Stopped(String),
+    /// It needs a second person.
+    #[error("{0}")]
+    Unapproved(String),
+    /// This subject may do nothing.
+    #[error("{0} is revoked")]
+    Revoked(String),
     /// The command is of a version that is not in force yet.
     #[error(
         "this needs version {needed} of the cluster, which runs version {present} until every node has been upgraded: finish the \

@@ -1,4 +1,4 @@
-//! `apply(Delete)`: the only authority to delete shard bytes.
+//! `apply(Delete)`: which versions go. Whether they may, and whether they wait in the trash, says [`super::govern::trash`].
 //!
 //! **Invariants.** A deleted version stays recorded with the index of the entry that deleted it, and its number is
 //! never given again. Deleting what is deleted
@@ -6,6 +6,7 @@
 
 use super::Error;
 use super::command::{Outcome, Rejection};
+use super::govern::trash::is_trashed;
 use super::keys;
 use super::machine::{At, Machine, Stop};
 use super::query::read_object;
@@ -48,9 +49,7 @@ impl Machine {
             return Ok(Outcome::Deleted { versions: Vec::new(), index: at.index });
         }
         let versions = doomed.iter().map(|record| VersionNumber(record.version)).collect();
-        for record in doomed {
-            self.bury(overlay, at, &name, record)?;
-        }
+        self.discard(overlay, at, key, doomed)?;
         let newest_live = kept.into_iter().next_back();
         if let Some(record) = &newest_live {
             overlay.delete(keys::version(&name, VersionNumber(record.version)));
@@ -61,8 +60,8 @@ impl Machine {
         Ok(Outcome::Deleted { versions, index: at.index })
     }
 
-    /// Marks a version as deleted, and lets repair forget it.
-    fn bury(
+    /// Marks a version as deleted, and lets repair forget it. The only authority to delete the shards of a version.
+    pub(super) fn bury(
         &mut self,
         overlay: &mut Overlay<'_>,
         at: At<'_>,
@@ -107,7 +106,7 @@ fn older_live(view: &dyn View, name: &[u8]) -> Result<Vec<v1::StoredVersion>, Er
         let full = rows.len() == VERSION_ROWS;
         for (key, value) in rows {
             let record: v1::StoredVersion = open("version record", &value)?;
-            if record.deleted.is_none() {
+            if record.deleted.is_none() && !is_trashed(view, name, record.version)? {
                 live.push(record);
             }
             from = keys::after(key);

@@ -34,6 +34,7 @@
 //! | 2c | digest 8 of tenant and SOP Instance UID, instance 16 | – | whatever makes it the newest version | whatever ends that |
 //! | 30 | log index u64, instance 16 | – | delete, replace | never yet |
 //! | 31 | tenant 00 study 00 | profile that the study is to have | set study profile | the same |
+//! | 32 | see `govern/rows.rs` | policy, audit log, holds, retention, trash | | |
 //!
 //! "Never yet": a later command that records completed sweeping may remove them. 01, 02, 25 and 27 to 2c are outside the digest:
 //! the first two hold it, the others are derived and can be made again from 10 and 11.
@@ -83,6 +84,7 @@ const STUDY_CHANGE: u8 = 0x2b;
 const CHANGED_STUDY: u8 = 0x2c;
 const TOMBSTONE: u8 = 0x30;
 const STUDY_PROFILE: u8 = 0x31;
+pub(super) const GOVERNED: u8 = 0x32;
 
 /// `from <= key < to`.
 pub(super) type Range = (Vec<u8>, Vec<u8>);
@@ -210,6 +212,19 @@ pub(super) fn all_objects() -> Range {
 pub(super) fn shared(name: &SharedName) -> Vec<u8> {
     let (tenant, study) = (name.tenant.as_str().as_bytes(), name.study.as_str().as_bytes());
     build(SHARED, &[tenant, &[0], study, &[0], &name.id])
+}
+
+/// How the keys of [`shared`] begin whose study begins the names of its objects so.
+pub(super) fn shared_of(study: &[u8]) -> Vec<u8> {
+    build(SHARED, &[study])
+}
+
+pub(super) fn all_replaced() -> Range {
+    within(vec![REPLACED])
+}
+
+pub(super) fn all_collections() -> Range {
+    within(vec![COLLECTION])
 }
 
 /// The name in a key of [`shared`]; `None` for other rows.

@@ -13,6 +13,7 @@ use std::sync::Arc;
 
 use super::command::{COMMANDS_VERSION, Command, Outcome, Rejection};
 use super::derived::Tables;
+use super::govern::Governed;
 use super::seal::Judgements;
 use super::staged::{self, Staged};
 use super::view::{Overlay, View};
@@ -71,6 +72,8 @@ pub(super) struct At<'a> {
     pub time: WallMillis,
     /// Who proposed the command.
     pub origin: &'a Origin,
+    /// Who has asked for it, if the origin is a second person who approves.
+    pub asked_by: Option<&'a str>,
 }
 
 impl At<'_> {
@@ -99,6 +102,7 @@ pub struct Machine {
     pub(super) judgements: Judgements,
     pub(super) derived: Tables,
     pub(super) staged: Staged,
+    pub(super) governed: Governed,
 }
 
 impl Machine {
@@ -153,6 +157,7 @@ impl Machine {
             return Err(Error::Inconsistent(format!("volume {} belongs to no node", volume.id)));
         }
         machine.staged = staged::load(view)?;
+        machine.governed = Governed::load(view)?;
         machine.layout = Some(Arc::new(layout));
         Ok(machine)
     }
@@ -172,6 +177,7 @@ impl Machine {
             judgements: Judgements::default(),
             derived: Tables::default(),
             staged: Staged::default(),
+            governed: Governed::default(),
         }
     }
 
@@ -223,9 +229,9 @@ impl Machine {
         overlay.begin_entry(journal);
         let mut outcomes = Vec::with_capacity(entry.proposals.iter().map(|one| one.commands.len()).sum());
         for proposal in &entry.proposals {
-            let at = At { index, term, time: self.meta.time, origin: &proposal.origin };
+            let at = At { index, term, time: self.meta.time, origin: &proposal.origin, asked_by: None };
             for command in proposal.iter() {
-                outcomes.push(match self.command(overlay, at, command) {
+                outcomes.push(match self.audited(overlay, at, command) {
                     Ok(outcome) => outcome,
                     Err(Stop::Refuse(rejection)) => Outcome::Rejected(rejection),
                     Err(Stop::Fail(error)) => return Err(error),
@@ -240,8 +246,13 @@ impl Machine {
         Ok(outcomes)
     }
 
-    /// INVARIANT: a command that is refused has changed nothing, neither overlay nor machine.
-    fn command(&mut self, overlay: &mut Overlay<'_>, at: At<'_>, command: &Command) -> Result<Outcome, Stop> {
+    /// INVARIANT: a command that is refused has changed nothing, neither overlay nor machine. An approval is many commands.
+    pub(super) fn command(
+        &mut self,
+        overlay: &mut Overlay<'_>,
+        at: At<'_>,
+        command: &Command,
+    ) -> Result<Outcome, Stop> {
         let (needed, present) =
             (command.version(), self.layout.as_ref().map_or(COMMANDS_VERSION, |layout| layout.format));
         if present < needed {
@@ -279,6 +290,7 @@ impl Machine {
             Command::Rewrap(rewrap) => self.rewrap(overlay, rewrap),
             Command::Stage(stage) => self.stage(overlay, at, stage),
             Command::Settle(settle) => self.settle(overlay, at, settle),
+            Command::Govern(govern) => self.govern(overlay, at, govern),
         }
     }
 

@@ -10,6 +10,7 @@
 pub mod command;
 mod delete;
 mod derived;
+pub mod govern;
 mod groups;
 mod healing;
 mod key_use;

@@ -7,6 +7,7 @@ use std::cmp::Ordering;
 use std::collections::BTreeMap;
 
 use super::command::SealedInstance;
+use super::govern::trash::is_trashed;
 use super::machine::DIGESTS_REMEMBERED;
 use super::shared::Shared;
 use super::view::View;
@@ -114,6 +115,7 @@ pub fn lookup(
     let name = keys::object_name(key);
     let record = match version {
         None => read_object(view, &name)?.and_then(|object| object.live),
+        Some(version) if is_trashed(view, &name, version.0)? => None,
         Some(version) => read_version(view, &name, version)?,
     };
     match record {

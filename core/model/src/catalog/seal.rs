@@ -23,6 +23,7 @@ use super::machine::{At, Machine, Stop};
 use super::query::{by_instance, read_object, read_version, resolve};
 use super::shared::set_apart;
 use super::view::{Overlay, View};
+use crate::documents::is_disposable;
 use crate::encryption::{content_bytes, generation};
 use crate::ids::{
     InstanceId, ObjectKey, PlacementId, ProfileName, ShardIndex, StripeIndex, VersionNumber, VolumeId, WallMillis,
@@ -154,6 +155,8 @@ impl Machine {
         let object = read_object(overlay, &name)?.unwrap_or_default();
         let worth = self.worth(&layout, seal, promise);
         if let Some(same) = same_content(overlay, seal, object.live.as_ref())?
+            // Nothing keeps a disposable record, so it stands for no other.
+            && !(self.is_governed() && is_disposable(&same.seal.media_type) && !is_disposable(&seal.media_type))
             && let Some(same) = self.still_true(&layout, same, seal.strict, promise, &worth.survives)
         {
             crate::sometimes!("recovery: put deduplicated by its content");

@@ -10,6 +10,7 @@
 mod commands;
 mod consensus;
 mod content;
+mod governance;
 mod members;
 mod requests;
 mod volumes;
@@ -127,7 +128,15 @@ const COLUMNS: usize = 100;
 
 /// All codes, by name.
 pub fn all() -> Vec<&'static Code> {
-    let files = [commands::CODES, consensus::CODES, content::CODES, members::CODES, requests::CODES, volumes::CODES];
+    let files = [
+        commands::CODES,
+        consensus::CODES,
+        content::CODES,
+        governance::CODES,
+        members::CODES,
+        requests::CODES,
+        volumes::CODES,
+    ];
     let mut all: Vec<&Code> = files.into_iter().flatten().collect();
     all.sort_by_key(|code| code.name);
     all

@@ -69,14 +69,17 @@ pub(super) const CODES: &[Code] = &[
     },
     Code {
         name: "PV-DENIED",
-        title: "the certificate's role may not do this",
+        title: "who asks may not do this",
         told: &[Fault(Reject)],
         said_by: "node",
-        meaning: "The certificate is valid, but its role may not ask this: see the table in docs/operations.md,
-            \"Roles\".",
+        meaning: "The policy does not grant it, the subject is revoked, or this kind of certificate may never ask it: see
+            docs/access.md.",
         effect: REFUSED,
-        to_do: &["Use a certificate of a role that the message names: `pacsvault pki issue DIR --role ROLE NAME`."],
-        not_to_do: &["Do not hand out node certificates to people or gateways: a node may do everything."],
+        to_do: &[
+            "`pacsvault access whoami` shows your roles. An operator adds one with `pacsvault access grant`.",
+            "If the message names a kind of certificate: `pacsvault pki issue DIR --role ROLE NAME`.",
+        ],
+        not_to_do: &["Do not hand out node certificates to people or gateways: a node reads every tenant."],
     },
     Code {
         name: "PV-FOREIGN",

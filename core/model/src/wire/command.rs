@@ -81,6 +81,7 @@ impl From<&Command> for v1::Command {
                 Kind::Stage(v1::Stage { seal: Some((&stage.seal).into()), epochs: stage.epochs.clone() })
             }
             Command::Settle(settle) => Kind::Settle(settle.into()),
+            Command::Govern(govern) => Kind::Govern((&**govern).into()),
         };
         Self { kind: Some(kind) }
     }
@@ -159,6 +160,7 @@ impl TryFrom<v1::Command> for Command {
                 Self::Stage(Box::new(Stage { seal: parse("stage.seal", stage.seal)?, epochs: stage.epochs }))
             }
             Kind::Settle(settle) => Self::Settle(parse("settle", Some(settle))?),
+            Kind::Govern(govern) => Self::Govern(Box::new(parse("govern", Some(govern))?)),
         })
     }
 }
@@ -412,6 +414,11 @@ impl From<&Rejection> for v1::Rejection {
             Rejection::NotFound(text) => Kind::NotFound(text),
             Rejection::Changed(text) => Kind::Changed(text),
             Rejection::Unsettled => Kind::Unsettled(true),
+            Rejection::Held(text) => Kind::Held(text),
+            Rejection::Retained(text) => Kind::Retained(text),
+            Rejection::Stopped(text) => Kind::Stopped(text),
+            Rejection::Unapproved(text) => Kind::Unapproved(text),
+            Rejection::Revoked(text) => Kind::Revoked(text),
             Rejection::UpgradePending { needed, present } => {
                 Kind::UpgradePending(v1::UpgradePending { needed, present })
             }
@@ -438,6 +445,11 @@ impl TryFrom<v1::Rejection> for Rejection {
             Kind::NotFound(text) => Self::NotFound(text),
             Kind::Changed(text) => Self::Changed(text),
             Kind::Unsettled(_) => Self::Unsettled,
+            Kind::Held(text) => Self::Held(text),
+            Kind::Retained(text) => Self::Retained(text),
+            Kind::Stopped(text) => Self::Stopped(text),
+            Kind::Unapproved(text) => Self::Unapproved(text),
+            Kind::Revoked(text) => Self::Revoked(text),
             Kind::UpgradePending(it) => Self::UpgradePending { needed: it.needed, present: it.present },
         })
     }

@@ -10,6 +10,7 @@
 //! - Encoding is deterministic.
 
 mod command;
+mod govern;
 mod health;
 mod layout;
 mod proposal;

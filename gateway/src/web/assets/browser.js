@@ -281,3 +281,11 @@ async function named() {
 }
 addEventListener('hashchange', named);
 find().then(named);
+
+ask('/api/account').then(response => response.json()).then(({ subject, emergency, provider }) => {
+  const person = subject.match(/^user\/(.*)/)?.[1];
+  $('who').textContent = person ?? '';
+  $('emergency').hidden = !emergency;
+  $('sign-in').hidden = Boolean(person) || !provider;
+  $('sign-out').hidden = subject === 'web/local';
+});

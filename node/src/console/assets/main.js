@@ -11,8 +11,8 @@ const trouble = document.getElementById("trouble");
 
 async function get(path) {
   const response = await fetch(path, { headers: { accept: "application/json" } });
-  if (response.status === 401 || response.status === 403) location.reload();
   const value = await response.json();
+  if (value.error?.code === "PV-CONSOLE-CLOSED" || (response.status === 403 && path === "/api/status")) location.reload();
   if (response.ok) return value;
   // What was refused is shown where it was asked; whoever cannot answer now is asked again.
   if (response.status < 500) return { refused: value.error.message };

@@ -1,0 +1,118 @@
+//! `retain`, `hold` and `explain OBJECT`.
+
+use pacsvault_model::{
+    catalog::{Command, govern::Govern},
+    ids::Extent,
+    wire::v1,
+};
+use serde_json::{Value, json};
+
+use super::{about, access, destroy, done, dry_run, extent, reached, remove, show, standings};
+use crate::{
+    Context,
+    args::govern::{Hold, Retain},
+    failure::Failure,
+    inspect::parse_key,
+    output::{counted, time_text},
+};
+
+const HOLD_FIELDS: [&str; 4] = ["name", "on", "by", "since"];
+
+fn hold_value(hold: &v1::HoldRecord) -> Value {
+    json!({"name": hold.name, "on": hold.extent, "by": hold.by, "since": time_text(hold.since_millis)})
+}
+
+/// Tells what keeps a study, a bucket, or the one that an object is in.
+pub async fn explain(context: &Context, name: &str) -> Result<(), Failure> {
+    let client = context.connect()?;
+    let extent =
+        extent(&client, name).or_else(|_| parse_key(name, &client.config().tenant).map(|key| Extent::of(&key)))?;
+    let it = standings(&client, about(&extent)).await?.pop().filter(|it| it.objects + it.trashed > 0);
+    let it = it.ok_or_else(|| Failure::failed("PV-NOT-FOUND", format!("nothing is stored in {extent}")))?;
+    let date =
+        |it: &v1::KeptUntil| json!({"rule": it.rule, "until": time_text(it.until_millis), "if_latest": it.if_latest});
+    let (dates, holds) = (Vec::from_iter(it.dates.iter().map(date)), Vec::from_iter(it.holds.iter().map(hold_value)));
+    let value = json!({"about": it.extent, "objects": it.objects, "trashed": it.trashed, "kept": it.kept, "dates": dates, "holds": holds});
+    context.out.either(&value, || {
+        let verdict = if it.kept.is_empty() { "no hold or date keeps it" } else { &it.kept };
+        format!(
+            "{extent}: {}, {} in the trash\n{verdict}",
+            counted(it.objects, "object"),
+            counted(it.trashed, "version")
+        )
+    });
+    for (fields, rows) in [(&["rule", "until", "if_latest"][..], dates), (&HOLD_FIELDS, holds)] {
+        if !context.out.json && !rows.is_empty() {
+            context.out.say("");
+            show(context.out, fields, rows);
+        }
+    }
+    Ok(())
+}
+
+pub(super) async fn retain(context: &Context, command: Retain) -> Result<(), Failure> {
+    let client = context.connect()?;
+    let tenant = client.config().tenant.to_string();
+    let (name, rule, yes) = match command {
+        Retain::List => {
+            let tenants = client.overview().await?.policy.unwrap_or_default().tenants;
+            let rules = tenants.iter().filter(|own| own.name == tenant).flat_map(|own| &own.rules);
+            show(
+                context.out,
+                &["name", "when", "years", "years_if_latest", "until_age"],
+                rules.map(|rule| json!(rule)),
+            );
+            return Ok(());
+        }
+        Retain::Expire { yes } => return remove::expire(context, &client, yes).await,
+        Retain::Remove { name, yes } => (name, None, yes),
+        Retain::Add { name, when, years, years_if_latest, until_age, yes } => {
+            (name.clone(), Some(v1::RetentionRule { name, when, years, years_if_latest, until_age }), yes)
+        }
+    };
+    let old = access::whole(&client).await?;
+    let mut new = old.clone();
+    if rule.is_some() && new.tenants.iter().all(|own| own.name != tenant) {
+        new.tenants.push(v1::TenantPolicy { name: tenant.clone(), ..v1::TenantPolicy::default() });
+    }
+    if let Some(own) = new.tenants.iter_mut().find(|own| own.name == tenant) {
+        own.rules.retain(|known| known.name != name);
+        own.rules.extend(rule);
+    }
+    access::replace(context, &client, (&old, new), yes).await
+}
+
+pub(super) async fn hold(context: &Context, command: Hold) -> Result<(), Failure> {
+    let (client, out) = (context.connect()?, context.out);
+    match command {
+        Hold::List => show(out, &HOLD_FIELDS, client.overview().await?.holds.iter().map(hold_value)),
+        Hold::Place { name, reach, reason, dry_run } => {
+            let tenant = reach.all.then(|| client.config().tenant.to_string());
+            for extent in reached(&client, reach).await?.into_iter().map(|one| one.extent).chain(tenant) {
+                if !dry_run {
+                    let reason = reason.clone().unwrap_or_default();
+                    client.ask(v1::PlaceHoldRequest { extent: extent.clone(), name: name.clone(), reason }).await?;
+                }
+                let verb = if dry_run { "would hold" } else { "holds" };
+                out.either(&json!({"name": name, "on": extent, "done": !dry_run}), || {
+                    format!("{name} {verb} {extent}")
+                });
+            }
+        }
+        Hold::Release { name, yes } => {
+            let mut holds = client.overview().await?.holds;
+            holds.retain(|hold| hold.name == name);
+            if holds.is_empty() {
+                return Err(Failure::usage(format!("there is no hold {name}")).hint("`pacsvault hold list` shows all"));
+            }
+            show(out, &HOLD_FIELDS, holds.iter().map(hold_value));
+            if !yes {
+                return dry_run(out);
+            }
+            let release = |hold: v1::HoldRecord| Some(Govern::Release(hold.extent.parse().ok()?, hold.name).into());
+            destroy(context, &client, &holds.into_iter().filter_map(release).collect::<Vec<Command>>()).await?;
+            return done(out, "\nreleased");
+        }
+    }
+    Ok(())
+}

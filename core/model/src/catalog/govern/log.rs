@@ -1,0 +1,354 @@
+//! The audit log in the catalog: a record for each change and each access.
+//!
+//! **Invariants.** A change and its record are in one batch of one entry: they are as durable as the log, and no crash parts them. No command
+//! changes or removes a record. Records are inside the state digest, so all replicas have the same tree.
+
+use std::collections::BTreeSet;
+use std::ops::Range;
+
+use super::rows::{Table, name, read};
+use super::{Accessed, Govern, approval, keep, trash};
+use crate::audit::{Omitted, Record, Tree, leaf_hash, subtrees};
+use crate::catalog::command::{DrainTarget, Wrapped};
+use crate::catalog::machine::{At, Machine, Stop};
+use crate::catalog::query::read_instance;
+use crate::catalog::staged::Verdict;
+use crate::catalog::{Command, Error, Outcome, Overlay, Rejection, SealedInstance, View};
+use crate::documents::{CORRECTION, is_disposable};
+use crate::ids::{Date, Digest, Extent, InstanceId, ObjectKey, VersionNumber, WallMillis};
+use crate::origin::Origin;
+use crate::wire::{fixed, frame, parse, raw, required, v1};
+
+/// For so long the same access to the same study needs no other record.
+const SESSION_MILLIS: u64 = 15 * 60_000;
+/// Roots of smaller subtrees are computed from their records.
+const SUBTREE_MIN: u64 = 32;
+/// Records that one page looks at, and bytes after which it ends.
+const PAGE_ROWS: usize = 2_000;
+const PAGE_BYTES: usize = 2 << 20;
+
+/// What a record says besides who and when.
+pub(super) struct Event<'a> {
+    pub action: &'a str,
+    pub about: Option<Extent>,
+    pub detail: String,
+    pub refused: bool,
+    pub purpose: &'a str,
+    /// Encrypted.
+    pub reason: &'a [u8],
+}
+
+impl<'a> Event<'a> {
+    pub fn new(action: &'a str, about: Option<Extent>, detail: impl ToString) -> Self {
+        Self { action, about, detail: detail.to_string(), refused: false, purpose: "", reason: &[] }
+    }
+
+    pub fn of_version(action: &'a str, key: &ObjectKey, version: VersionNumber) -> Self {
+        let (whole, about) = (key.to_string(), Some(Extent::of(key)));
+        Self::new(action, about, format!("{} v{version}", whole.splitn(3, '/').last().unwrap_or_default()))
+    }
+
+    fn of_instance(view: &dyn View, action: &'a str, instance: InstanceId) -> Result<Option<Self>, Error> {
+        let Some(record) = read_instance(view, instance)? else { return Ok(None) };
+        let key = parse("key", required("seal", record.seal)?.key)?;
+        Ok(Some(Self::of_version(action, &key, VersionNumber(record.version))))
+    }
+}
+
+impl Machine {
+    /// Applies a command, and records what became of it.
+    pub(in crate::catalog) fn audited(
+        &mut self,
+        overlay: &mut Overlay<'_>,
+        at: At<'_>,
+        command: &Command,
+    ) -> Result<Outcome, Stop> {
+        self.check_origin(at, command)?;
+        let was_governed = self.is_governed();
+        let confirmed = match command {
+            Command::Settle(settle) if settle.verdict != Verdict::Abort => self.staged.get(&settle.key).cloned(),
+            _ => None,
+        };
+        let outcome = self.command(overlay, at, command);
+        if !self.is_governed() {
+            return outcome;
+        }
+        if !was_governed {
+            super::change_state(overlay, |state| state.upgrading = true)?;
+            keep::begin_walk(overlay, at)?;
+        }
+        match (command, &outcome, confirmed) {
+            (Command::Seal(_), Ok(Outcome::Sealed { sealed, first: true }), _) => self.stored(overlay, at, sealed),
+            (_, Ok(_), Some(staged)) => self.stored(overlay, at, &staged.record),
+            (Command::Replace(replace), Ok(Outcome::Sealed { first: true, .. }), _) => {
+                trash::note_replaced(overlay, &Extent::of(&replace.seal.key), replace.replaces);
+                self.append(overlay, at, Event::of_version("re-encode", &replace.seal.key, replace.version));
+            }
+            (_, Ok(_), None) => done(overlay, command)?.into_iter().for_each(|event| self.append(overlay, at, event)),
+            (_, Err(Stop::Refuse(Rejection::Held(_) | Rejection::Retained(_) | Rejection::Stopped(_))), _) => {
+                refusal(command).iter().try_for_each(|refused| self.record_access(overlay, at, refused))?;
+            }
+            (Command::Govern(govern), Err(Stop::Refuse(Rejection::Unapproved(_) | Rejection::Revoked(_))), _) => {
+                if let Govern::Approve(digest) = **govern
+                    && let Some(request) = approval::request(overlay, digest)?
+                {
+                    self.append(overlay, at, Event { refused: true, ..approval::event("approve", &request) });
+                }
+            }
+            (_, Err(_), _) => {}
+        }
+        outcome
+    }
+
+    fn stored(&mut self, overlay: &mut Overlay<'_>, at: At<'_>, sealed: &SealedInstance) {
+        let seal = &sealed.seal;
+        if !is_disposable(&seal.media_type) {
+            keep::note_grown(overlay, at, &Extent::of(&seal.key));
+        }
+        let action = if seal.media_type == CORRECTION { "correct" } else { "store" };
+        self.append(overlay, At { origin: &sealed.origin, ..at }, Event::of_version(action, &seal.key, sealed.version));
+    }
+
+    pub(super) fn record_access(
+        &mut self,
+        overlay: &mut Overlay<'_>,
+        at: At<'_>,
+        accessed: &Accessed,
+    ) -> Result<(), Error> {
+        for about in unrecorded(overlay, at.origin, accessed, at.time)? {
+            let (slot, digest) = session(at.origin, accessed, about);
+            let until_millis = at.time.0.saturating_add(SESSION_MILLIS);
+            overlay.put(slot, frame(&v1::SessionRecord { digest: raw(&digest.0), until_millis }));
+            let event = Event::new(&accessed.action, about.cloned(), &accessed.recipient);
+            self.append(overlay, at, Event { refused: accessed.refused, purpose: &accessed.purpose, ..event });
+        }
+        Ok(())
+    }
+
+    pub(super) fn append(&mut self, overlay: &mut Overlay<'_>, at: At<'_>, event: Event<'_>) {
+        if !self.is_governed() {
+            return;
+        }
+        let number = self.governed.tree.size();
+        let record = Record {
+            number,
+            time: Date(at.time).to_string(),
+            action: event.action.to_owned(),
+            refused: event.refused,
+            by: at.origin.principal.to_string(),
+            behind: at.origin.on_behalf_of.clone(),
+            asked_by: at.asked_by.unwrap_or_default().to_owned(),
+            about: event.about.as_ref().map(Extent::to_string).unwrap_or_default(),
+            detail: event.detail,
+            purpose: event.purpose.to_owned(),
+            reason_digest: if event.reason.is_empty() { String::new() } else { Digest::of(event.reason).to_string() },
+            request: at.origin.request.to_string(),
+        };
+        let line = serde_json::to_vec(&record).expect("texts and numbers");
+        self.governed.tree.push(1, leaf_hash(&line), |count, root| {
+            if count >= SUBTREE_MIN {
+                overlay.put(subtree_key(number + 1, count), root.0.to_vec());
+            }
+        });
+        overlay.put(record_key(number), line);
+        if let Some(about) = &event.about {
+            overlay.put(trail_key(about, number), event.reason.to_vec());
+        }
+    }
+}
+
+/// Records of an accepted command that does not write its own.
+fn done(view: &dyn View, command: &Command) -> Result<Vec<Event<'static>>, Error> {
+    let of_cluster = |action, detail: String| Ok(vec![Event::new(action, None, detail)]);
+    let of_instance = |action, instance| Event::of_instance(view, action, instance).map(Vec::from_iter);
+    match command {
+        Command::JoinNode(join) => of_cluster("join", format!("{} at {}", join.name, join.address)),
+        Command::SetNodeState { node, state } => of_cluster("set-node", format!("{node} {state:?}")),
+        Command::AddVolume { node, volume, .. } => of_cluster("add-volume", format!("{volume} of {node}")),
+        Command::SetVolumeState { volume, state } => of_cluster("set-volume", format!("{volume} {state:?}")),
+        Command::UnfenceVolume { volume } => of_cluster("unfence", volume.to_string()),
+        Command::SetProfile { profile, .. } => of_cluster("set-profile", format!("{} {}", profile.name, profile.code)),
+        Command::Activate { version } => of_cluster("upgrade", version.to_string()),
+        Command::RetryQuarantined => of_cluster("retry-repair", String::new()),
+        Command::GrantLease { node, .. } => of_cluster("may-stop", node.to_string()),
+        Command::SetDrain { target, draining } => {
+            let what = match target {
+                DrainTarget::Node(node) => node.to_string(),
+                DrainTarget::Volume(volume) => volume.to_string(),
+            };
+            of_cluster(if *draining { "drain" } else { "undrain" }, what)
+        }
+        Command::SetStudyProfile { tenant, study, profile } => {
+            let profile = profile.as_ref().map_or("", |name| name.as_str());
+            Ok(vec![Event::new("set-profile", Some(Extent::of_study(tenant, study.clone())), profile)])
+        }
+        Command::Relocate(relocate) => of_instance("repair", relocate.instance),
+        Command::Quarantine { instance, .. } => of_instance("quarantine", *instance),
+        Command::ReportDamage { shards, .. } => {
+            let instances = BTreeSet::from_iter(shards.iter().map(|shard| shard.instance));
+            instances.into_iter().filter_map(|id| Event::of_instance(view, "damage", id).transpose()).collect()
+        }
+        Command::Rewrap(rewrap) => match &rewrap.what {
+            Wrapped::Key(instance) => of_instance("rewrap", *instance),
+            Wrapped::Shared(it) => {
+                Ok(vec![Event::new("rewrap", Some(Extent::of_study(&it.tenant, it.study.clone())), "")])
+            }
+        },
+        Command::InitCluster { .. }
+        | Command::CompareDigest { .. }
+        | Command::EndLease(_)
+        | Command::Seal(_)
+        | Command::Stage(_)
+        | Command::Settle(_)
+        | Command::Replace(_)
+        | Command::Delete { .. }
+        | Command::Govern(_) => Ok(Vec::new()),
+    }
+}
+
+/// The record of an attempt to remove what must stay.
+fn refusal(command: &Command) -> Option<Accessed> {
+    let (action, extent) = match command {
+        Command::Delete { key, .. } => ("delete", Extent::of(key)),
+        Command::Govern(govern) => match &**govern {
+            Govern::Purge(extent) => ("purge", extent.clone()),
+            Govern::Erase(extent) => ("erase", extent.clone()),
+            _ => return None,
+        },
+        _ => return None,
+    };
+    Some(Accessed { action: action.to_owned(), extents: vec![extent], refused: true, ..Accessed::default() })
+}
+
+/// The row of a session, and its name. Sessions share a million rows: one that is pushed out is recorded again.
+fn session(origin: &Origin, accessed: &Accessed, about: Option<&Extent>) -> (Vec<u8>, Digest) {
+    let Accessed { action, refused, purpose, recipient, .. } = accessed;
+    let (by, behind, about) =
+        (&origin.principal, &origin.on_behalf_of, about.map(Extent::to_string).unwrap_or_default());
+    let digest = Digest::of(format!("{by}\0{behind}\0{action}\0{refused}\0{purpose}\0{recipient}\0{about}").as_bytes());
+    (Table::Session.key(&[&[digest.0[0] >> 4], &digest.0[1..3]]), digest)
+}
+
+/// What of an access no record covers `now`; `None` is the cluster.
+pub fn unrecorded<'a>(
+    view: &dyn View,
+    origin: &Origin,
+    accessed: &'a Accessed,
+    now: WallMillis,
+) -> Result<Vec<Option<&'a Extent>>, Error> {
+    let mut missing = Vec::new();
+    for about in accessed.extents.iter().map(Some).chain(accessed.extents.is_empty().then_some(None)) {
+        let (slot, digest) = session(origin, accessed, about);
+        let known: v1::SessionRecord = read(view, &slot)?.unwrap_or_default();
+        if known.digest != digest.0[..] || known.until_millis <= now.0 {
+            missing.push(about);
+        }
+    }
+    Ok(missing)
+}
+
+fn record_key(number: u64) -> Vec<u8> {
+    Table::Record.key(&[&number.to_be_bytes()])
+}
+
+fn subtree_key(end: u64, count: u64) -> Vec<u8> {
+    Table::Subtree.key(&[&end.to_be_bytes(), &count.to_be_bytes()])
+}
+
+fn trail_key(extent: &Extent, number: u64) -> Vec<u8> {
+    Table::Trail.key(&[&name(extent), &[0], &number.to_be_bytes()])
+}
+
+fn number_in(key: &[u8]) -> u64 {
+    key.last_chunk().copied().map_or(0, u64::from_be_bytes)
+}
+
+fn stored(view: &dyn View, key: &[u8]) -> Result<Vec<u8>, Error> {
+    view.get(key)?.ok_or_else(|| Error::Inconsistent("a part of the audit log is missing".to_owned()))
+}
+
+/// A record, and its line.
+fn record(view: &dyn View, number: u64) -> Result<(Record, String), Error> {
+    let line = String::from_utf8_lossy(&stored(view, &record_key(number))?).into_owned();
+    let unreadable = |error: serde_json::Error| Error::Unreadable { what: "audit record", why: error.to_string() };
+    Ok((serde_json::from_str(&line).map_err(unreadable)?, line))
+}
+
+/// How many records there are.
+pub fn size(view: &dyn View) -> Result<u64, Error> {
+    Ok(view.last(&record_key(0), &record_key(u64::MAX))?.map_or(0, |(key, _)| number_in(&key) + 1))
+}
+
+fn subtree_root(view: &dyn View, whole: Range<u64>) -> Result<Digest, Error> {
+    let count = whole.end - whole.start;
+    if count >= SUBTREE_MIN {
+        return Ok(Digest(fixed("root", &stored(view, &subtree_key(whole.end, count))?)?));
+    }
+    let mut tree = Tree::default();
+    for number in whole {
+        tree.push(1, leaf_hash(&stored(view, &record_key(number))?), |_, _| ());
+    }
+    Ok(tree.root())
+}
+
+/// The tree of the first `size` records.
+pub fn tree(view: &dyn View, size: u64) -> Result<Tree, Error> {
+    let mut tree = Tree::default();
+    for whole in subtrees(0..size) {
+        tree.push(whole.end - whole.start, subtree_root(view, whole)?, |_, _| ());
+    }
+    Ok(tree)
+}
+
+/// The lines that stand in an export for the records of `range`.
+pub fn omitted(view: &dyn View, range: Range<u64>) -> Result<Vec<String>, Error> {
+    let line = |whole: Range<u64>| {
+        let omitted = Omitted { omitted: whole.end - whole.start, hash: subtree_root(view, whole)?.to_string() };
+        Ok(serde_json::to_string(&omitted).expect("a text and a number"))
+    };
+    subtrees(range).map(line).collect()
+}
+
+/// The first record in `range` that is not older than `time`, to the second; else its end.
+pub fn first_since(view: &dyn View, mut range: Range<u64>, time: WallMillis) -> Result<u64, Error> {
+    let time = Date(time).to_string();
+    while range.start < range.end {
+        let middle = range.start.midpoint(range.end);
+        range = if record(view, middle)?.0.time < time { middle + 1..range.end } else { range.start..middle };
+    }
+    Ok(range.start)
+}
+
+/// The first records in `range` that are about `extent` or something within it, with their lines; and where to go on.
+pub fn page(
+    view: &dyn View,
+    extent: Option<&Extent>,
+    range: Range<u64>,
+) -> Result<(Vec<(Record, String)>, u64), Error> {
+    let numbers: Vec<u64> = match extent.filter(|extent| extent.collection.is_some()) {
+        Some(one) => {
+            let rows = view.scan(&trail_key(one, range.start), &trail_key(one, range.end), PAGE_ROWS + 1)?;
+            rows.iter().map(|(key, _)| number_in(key)).collect()
+        }
+        None => range.clone().take(PAGE_ROWS + 1).collect(),
+    };
+    let (mut found, mut bytes) = (Vec::new(), 0);
+    for (seen, number) in numbers.into_iter().enumerate() {
+        if seen == PAGE_ROWS || bytes >= PAGE_BYTES {
+            return Ok((found, number));
+        }
+        let (record, line) = record(view, number)?;
+        if extent.is_none_or(|extent| record.about.split('/').next() == Some(extent.tenant.as_str())) {
+            bytes += line.len();
+            found.push((record, line));
+        }
+    }
+    Ok((found, range.end))
+}
+
+/// The encrypted reason of a record; `None` when it has none, or that was erased.
+pub fn reason(view: &dyn View, record: &Record) -> Result<Option<Vec<u8>>, Error> {
+    let Some(about) = record.extent().filter(|_| !record.reason_digest.is_empty()) else { return Ok(None) };
+    let reason = view.get(&trail_key(&about, record.number))?;
+    Ok(reason.filter(|reason| Digest::of(reason).to_string() == record.reason_digest))
+}

@@ -1,0 +1,162 @@
+//! `apply(Govern)`: the policy, the audit log, and all that keeps content from being deleted.
+//!
+//! **Invariants.** These rules hold for every origin, a node included. Roles are not checked here: tokens do not enter the log.
+//!
+//! [`log`] has the audit log, [`keep`] holds and retention, [`trash`] the two steps of deleting and erasure, [`approval`] the second
+//! person, [`access`] the policy and emergencies, `rows` where it all is stored.
+
+pub mod access;
+pub mod approval;
+pub mod keep;
+pub mod log;
+mod rows;
+pub mod trash;
+
+use bytes::Bytes;
+
+use super::machine::{At, Machine, Stop};
+use super::{Command, Error, Outcome, Overlay, View};
+use crate::audit::Tree;
+use crate::ids::{Digest, Extent, LogIndex, Tenant, WallMillis};
+use crate::policy::Policy;
+use crate::wire::{frame, v1};
+use rows::{Table, read};
+
+/// The version of commands from which there are a policy and an audit log.
+pub const GOVERNANCE_VERSION: u32 = 3;
+
+/// Names a patient to whoever has keys.
+pub type Pseudonym = [u8; 16];
+/// So many bytes of it follow from the ID alone. The others follow from its issuer, too.
+pub const PSEUDONYM_ID_BYTES: usize = 12;
+
+/// A change of access, audit or retention.
+#[derive(Debug, Clone, PartialEq)]
+pub enum Govern {
+    /// Replaces the policy whose version it has.
+    SetPolicy(Policy),
+    /// Somebody is shown something, or was refused.
+    Record(Accessed),
+    /// What the rules say of a study.
+    Retain {
+        /// Which study.
+        extent: Extent,
+        /// As it was after this entry.
+        seen: LogIndex,
+        /// By which policy.
+        policy_version: u64,
+        /// Its patients and dates.
+        found: v1::Retention,
+    },
+    /// Places the hold of this name, with an encrypted reason.
+    Hold(Extent, String, Bytes),
+    /// Ends the hold of this name.
+    Release(Extent, String),
+    /// Takes up to [`trash::VERSIONS_AT_ONCE`] versions out of the trash.
+    Restore(Extent),
+    /// Gives up as many now.
+    Purge(Extent),
+    /// Destroys the keys of a study that is deleted.
+    Erase(Extent),
+    /// Lets a tenant delete again after a burst.
+    Resume(Tenant),
+    /// Lets the origin read this patient's studies, for an encrypted reason.
+    Emergency(Tenant, Pseudonym, Bytes),
+    /// Asks for a second person's approval.
+    Request(Vec<Command>),
+    /// Carries out the request with this digest.
+    Approve(Digest),
+    /// Forgets it.
+    Decline(Digest),
+    /// So many milliseconds have passed since the retention clock showed this. Does what is due.
+    Tick(WallMillis, u64),
+}
+
+impl Eq for Govern {}
+
+impl From<Govern> for Command {
+    fn from(govern: Govern) -> Self {
+        Self::Govern(Box::new(govern))
+    }
+}
+
+/// An access, for the audit log. Fields are those of [`crate::audit::Record`].
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Accessed {
+    /// What.
+    pub action: String,
+    /// One record for each; none: one about the cluster.
+    pub extents: Vec<Extent>,
+    /// It was refused.
+    pub refused: bool,
+    /// Why.
+    pub purpose: String,
+    /// Whom it is sent to, if not to who asked.
+    pub recipient: String,
+}
+
+/// What the machine keeps in memory of it.
+pub(super) struct Governed {
+    pub policy: Policy,
+    tree: Tree,
+}
+
+impl Default for Governed {
+    fn default() -> Self {
+        Self { policy: Policy::of_upgraded(), tree: Tree::default() }
+    }
+}
+
+impl Governed {
+    pub fn load(view: &dyn View) -> Result<Self, Error> {
+        Ok(Self { policy: access::policy(view)?, tree: log::tree(view, log::size(view)?)? })
+    }
+}
+
+/// Where things stand.
+///
+/// # Errors
+/// The state is unreadable. So it is with every query of this module.
+pub fn state(view: &dyn View) -> Result<v1::GovernanceRecord, Error> {
+    Ok(read(view, &Table::State.key(&[]))?.unwrap_or_default())
+}
+
+fn change_state(overlay: &mut Overlay<'_>, change: impl FnOnce(&mut v1::GovernanceRecord)) -> Result<(), Error> {
+    let mut state = state(overlay)?;
+    change(&mut state);
+    overlay.put(Table::State.key(&[]), frame(&state));
+    Ok(())
+}
+
+impl Machine {
+    /// Whether [`GOVERNANCE_VERSION`] is in force.
+    pub(super) fn is_governed(&self) -> bool {
+        self.layout.as_ref().is_some_and(|layout| layout.format >= GOVERNANCE_VERSION)
+    }
+
+    pub(super) fn govern(&mut self, overlay: &mut Overlay<'_>, at: At<'_>, govern: &Govern) -> Result<Outcome, Stop> {
+        self.initialised()?;
+        match govern {
+            Govern::SetPolicy(policy) => self.set_policy(overlay, at, policy)?,
+            Govern::Record(accessed) => self.record_access(overlay, at, accessed)?,
+            Govern::Retain { extent, seen, policy_version, found } => {
+                self.retain(overlay, at, extent, (*seen, *policy_version), found)?;
+            }
+            Govern::Hold(extent, name, reason) => self.hold(overlay, at, extent, name, reason)?,
+            Govern::Release(extent, name) => self.release_hold(overlay, at, extent, name)?,
+            Govern::Restore(extent) => self.restore(overlay, at, extent)?,
+            Govern::Purge(extent) => self.purge(overlay, at, extent)?,
+            Govern::Erase(extent) => self.erase(overlay, at, extent)?,
+            Govern::Resume(tenant) => self.resume(overlay, at, tenant)?,
+            Govern::Emergency(tenant, patient, reason) => self.emergency(overlay, at, tenant, patient, reason)?,
+            Govern::Request(commands) => self.request(overlay, at, commands)?,
+            Govern::Approve(digest) => self.approve(overlay, at, *digest)?,
+            Govern::Decline(digest) => self.decline(overlay, at, *digest)?,
+            Govern::Tick(showed, elapsed_ms) => {
+                keep::tick(overlay, at, *showed, *elapsed_ms)?;
+                self.purge_ripe(overlay, at)?;
+            }
+        }
+        Ok(Outcome::Done)
+    }
+}

@@ -1,0 +1,91 @@
+//! Rows of access, audit and retention: the byte 32, a [`Table`], and what its variant says. All are inside the state digest.
+
+use prost::Message;
+
+use crate::catalog::{Error, View, keys, view::Rows};
+use crate::ids::Extent;
+use crate::wire::{open, text};
+
+/// Rows read at once.
+const ROWS: usize = 1_024;
+
+/// Key, then value. An extent is written as the names of its objects begin.
+#[derive(Clone, Copy)]
+#[repr(u8)]
+pub(super) enum Table {
+    /// Nothing: `GovernanceRecord`.
+    State = 1,
+    /// Nothing: `Policy`.
+    Policy = 2,
+    /// Extent, 00, name: `HoldRecord`.
+    Hold = 3,
+    /// Tenant: `BurstRecord`.
+    Burst = 4,
+    /// Digest: `RequestRecord`.
+    Request = 5,
+    /// Tenant, subject: `EmergencyRecord`.
+    Emergency = 6,
+    /// Study: `Retention`.
+    Retention = 7,
+    /// Study: `DueRecord`.
+    Due = 8,
+    /// Tenant, pseudonym, study: nothing.
+    Patient = 9,
+    /// Object name, version u32: `TrashRecord`.
+    Trash = 10,
+    /// Time u64, object name, version u32: the same.
+    Ripening = 11,
+    /// Extent, instance that was replaced by another encoding: nothing.
+    Replaced = 12,
+    /// Slot of 20 bits: `SessionRecord`.
+    Session = 13,
+    /// Extent, 00, number u64 of a record about it: its encrypted reason.
+    Trail = 14,
+    /// Number u64: a line of JSON.
+    Record = 15,
+    /// End u64, count u64: the root of these records.
+    Subtree = 16,
+}
+
+impl Table {
+    pub fn key(self, parts: &[&[u8]]) -> Vec<u8> {
+        [&[keys::GOVERNED, self as u8], &parts.concat()[..]].concat()
+    }
+
+    /// The row of `extent`, and the beginning of all rows within it.
+    pub fn of(self, extent: &Extent) -> Vec<u8> {
+        self.key(&[&name(extent)])
+    }
+}
+
+/// How the names of an extent's objects begin.
+pub(super) fn name(extent: &Extent) -> Vec<u8> {
+    format!("{extent}/").replace('/', "\0").into_bytes()
+}
+
+/// The study or bucket with which `name` begins, or the tenant that it is.
+pub(super) fn extent(name: &[u8]) -> Result<Extent, Error> {
+    let parts = name.split(|byte| *byte == 0).take(2).filter(|part| !part.is_empty());
+    Ok(text("extent", &parts.map(String::from_utf8_lossy).collect::<Vec<_>>().join("/"))?)
+}
+
+pub(super) fn read<M: Message + Default>(view: &dyn View, key: &[u8]) -> Result<Option<M>, Error> {
+    view.get(key)?.map(|bytes| open("record of governance", &bytes)).transpose()
+}
+
+/// The first `limit` rows that begin with `prefix`.
+pub(super) fn within(view: &dyn View, prefix: Vec<u8>, limit: usize) -> Result<Rows, Error> {
+    let ((mut from, to), mut all) = (keys::within(prefix), Rows::new());
+    loop {
+        let rows = view.scan(&from, &to, ROWS.min(limit - all.len()))?;
+        let last = rows.get(ROWS - 1).map(|(key, _)| key.clone());
+        all.extend(rows);
+        let Some(last) = last.filter(|_| all.len() < limit) else { return Ok(all) };
+        from = keys::after(last);
+    }
+}
+
+/// Their values.
+pub(super) fn values<M: Message + Default>(view: &dyn View, prefix: Vec<u8>, limit: usize) -> Result<Vec<M>, Error> {
+    within(view, prefix, limit)?.iter().map(|(_, value)| open("record of governance", value)).collect()
+}

@@ -1,0 +1,330 @@
+//! Deleting in two steps, the stop after a burst, and erasure.
+//!
+//! **Invariants.**
+//! - A version in the trash is live for repair, scrub and sweep, and absent for readers. Only purging lets its shards go.
+//! - Nothing is purged that is [`keep::kept`], or whose tenant was stopped.
+//! - Erasure changes no record of the audit log.
+
+use bytes::Bytes;
+
+use super::log::Event;
+use super::rows::{Table, extent, name, read, values, within};
+use super::{change_state, keep, state};
+use crate::catalog::machine::{At, Machine, Stop};
+use crate::catalog::query::{read_object, resolve};
+use crate::catalog::{Error, Overlay, Rejection, SealedInstance, View, keys};
+use crate::documents::is_disposable;
+use crate::encryption::Encryption;
+use crate::ids::{Extent, InstanceId, ObjectKey, Tenant, VersionNumber, WallMillis};
+use crate::wire::{fixed, frame, open, parse, raw, required, v1};
+
+/// Most versions that one command restores or purges: some tens of milliseconds.
+pub const VERSIONS_AT_ONCE: usize = 2_048;
+const HOUR_MILLIS: u64 = 3_600_000;
+
+/// One version in the trash.
+struct Trashed {
+    key: ObjectKey,
+    version: VersionNumber,
+    until_millis: u64,
+    index: u64,
+}
+
+impl Trashed {
+    fn within(view: &dyn View, prefix: Vec<u8>, limit: usize) -> Result<Vec<Self>, Error> {
+        let one = |v1::TrashRecord { what, until_millis, index }| {
+            let what = required("what", what)?;
+            Ok(Self { version: VersionNumber(what.version()), key: parse("key", what.key)?, until_millis, index })
+        };
+        values(view, prefix, limit)?.into_iter().map(one).collect()
+    }
+
+    fn rows(&self) -> [Vec<u8>; 2] {
+        let (name, version) = (keys::object_name(&self.key), self.version.0.to_be_bytes());
+        [
+            Table::Trash.key(&[&name, &version]),
+            Table::Ripening.key(&[&self.until_millis.to_be_bytes(), &name, &version]),
+        ]
+    }
+
+    fn put(&self, overlay: &mut Overlay<'_>) {
+        let what = Some(v1::Delete { key: Some((&self.key).into()), version: Some(self.version.0) });
+        let record = frame(&v1::TrashRecord { what, until_millis: self.until_millis, index: self.index });
+        self.rows().into_iter().for_each(|row| overlay.put(row, record.clone()));
+    }
+
+    /// Takes it out of the trash, and answers its record.
+    fn take(&self, overlay: &mut Overlay<'_>) -> Result<v1::StoredVersion, Error> {
+        self.rows().into_iter().for_each(|row| overlay.delete(row));
+        let record = read(overlay, &keys::version(&keys::object_name(&self.key), self.version))?;
+        record.ok_or_else(|| Error::Inconsistent(format!("{} is in the trash and has no record", self.key)))
+    }
+}
+
+pub(in crate::catalog) fn is_trashed(view: &dyn View, name: &[u8], version: u32) -> Result<bool, Error> {
+    Ok(view.get(&Table::Trash.key(&[name, &version.to_be_bytes()]))?.is_some())
+}
+
+/// What a study or bucket has in the trash.
+pub fn trashed(view: &dyn View, extent: &Extent) -> Result<Vec<v1::TrashRecord>, Error> {
+    values(view, Table::Trash.of(extent), usize::MAX)
+}
+
+/// The next study or bucket of a tenant that has something in the trash.
+pub fn next_trashed(view: &dyn View, tenant: &Tenant, after: Option<&Extent>) -> Result<Option<Extent>, Error> {
+    let (start, to) = keys::within(Table::Trash.of(&Extent::all(tenant)));
+    let from = after.map(|extent| keys::within(Table::Trash.of(extent)).1).unwrap_or_default().max(start);
+    view.scan(&from, &to, 1)?.first().map(|(key, _)| extent(&key[2..])).transpose()
+}
+
+/// When the next version of all is purged.
+pub fn next_purge(view: &dyn View) -> Result<Option<WallMillis>, Error> {
+    Ok(Trashed::within(view, Table::Ripening.key(&[]), 1)?.first().map(|one| WallMillis(one.until_millis)))
+}
+
+/// Tenants in which a burst has stopped deleting.
+pub fn stopped(view: &dyn View) -> Result<Vec<Tenant>, Error> {
+    let mut tenants = Vec::new();
+    for (key, value) in within(view, Table::Burst.key(&[]), usize::MAX)? {
+        if open::<v1::BurstRecord>("burst", &value)?.stopped {
+            tenants.push(extent(&key[2..])?.tenant);
+        }
+    }
+    Ok(tenants)
+}
+
+/// The deletions of a tenant that was not stopped.
+fn running(view: &dyn View, tenant: &Tenant) -> Result<v1::BurstRecord, Stop> {
+    let burst: v1::BurstRecord = read(view, &Table::Burst.of(&Extent::all(tenant)))?.unwrap_or_default();
+    if burst.stopped { Err(Rejection::Stopped(tenant.to_string()).into()) } else { Ok(burst) }
+}
+
+/// Every record of a study or bucket, deleted and replaced ones too, with its row.
+fn records(view: &dyn View, extent: &Extent) -> Result<Vec<(Vec<u8>, v1::StoredVersion)>, Error> {
+    let mut all = Vec::new();
+    for (row, value) in within(view, keys::object(&name(extent)), usize::MAX)? {
+        all.extend(open::<v1::ObjectRecord>("object record", &value)?.live.map(|record| (row, record)));
+    }
+    for (row, value) in within(view, keys::versions(&name(extent)).0, usize::MAX)? {
+        all.push((row, open("version record", &value)?));
+    }
+    let start = Table::Replaced.of(extent);
+    for (row, _) in within(view, start.clone(), usize::MAX)? {
+        let row = keys::replaced(InstanceId(fixed("instance", &row[start.len()..])?));
+        all.extend(read(view, &row)?.map(|record| (row, record)));
+    }
+    Ok(all)
+}
+
+/// Every record that a study ever had.
+pub fn ever_stored(view: &dyn View, study: &Extent) -> Result<Vec<SealedInstance>, Error> {
+    records(view, study)?.into_iter().map(|(_, record)| resolve(view, record)).collect()
+}
+
+/// All attributes that the instances of a study ever shared, encrypted.
+pub fn ever_shared(view: &dyn View, study: &Extent) -> Result<Vec<Bytes>, Error> {
+    let all: Vec<v1::SharedRecord> = values(view, keys::shared_of(&name(study)), usize::MAX)?;
+    Ok(all.into_iter().map(|shared| shared.encrypted).collect())
+}
+
+/// The versions of a study that are neither deleted nor in the trash.
+pub fn visible(view: &dyn View, study: &Extent) -> Result<Vec<v1::Delete>, Error> {
+    let mut all = Vec::new();
+    for (_, record) in records(view, study)? {
+        let key = required("seal", record.seal)?.key;
+        if record.deleted.is_none()
+            && !is_trashed(view, &keys::object_name(&parse("key", key.clone())?), record.version)?
+        {
+            all.push(v1::Delete { key, version: Some(record.version) });
+        }
+    }
+    Ok(all)
+}
+
+/// Remembers a record that erasure must find, though no version leads to it.
+pub(super) fn note_replaced(overlay: &mut Overlay<'_>, extent: &Extent, instance: InstanceId) {
+    overlay.put(Table::Replaced.key(&[&name(extent), &instance.0]), Vec::new());
+}
+
+impl Machine {
+    /// The first step of deleting these live versions of `key`. Refuses before it changes anything.
+    pub(in crate::catalog) fn discard(
+        &mut self,
+        overlay: &mut Overlay<'_>,
+        at: At<'_>,
+        key: &ObjectKey,
+        doomed: Vec<v1::StoredVersion>,
+    ) -> Result<(), Stop> {
+        let counts =
+            |record: &v1::StoredVersion| record.seal.as_ref().is_none_or(|seal| !is_disposable(&seal.media_type));
+        let count = doomed.iter().filter(|record| counts(record)).count() as u64;
+        if count > 0 && self.is_governed() {
+            self.check_free(overlay, &Extent::of(key))?;
+            self.check_approved(at, key.tenant.as_str())?;
+            self.count_deletions(overlay, at, &key.tenant, count)?;
+            keep::note_shrunk(overlay, at, &Extent::of(key))?;
+        }
+        let (name, trash_ms) = (keys::object_name(key), self.governed.policy.settings(key.tenant.as_str()).trash_ms);
+        for record in doomed {
+            let version = VersionNumber(record.version);
+            self.append(overlay, at, Event::of_version("delete", key, version));
+            if trash_ms > 0 && counts(&record) {
+                overlay.put(keys::version(&name, version), frame(&record));
+                Trashed {
+                    key: key.clone(),
+                    version,
+                    until_millis: at.time.0.saturating_add(trash_ms),
+                    index: at.index.0,
+                }
+                .put(overlay);
+            } else {
+                self.bury(overlay, at, &name, record)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Of the hour before, the part counts that is within the last sixty minutes. What two people have approved is no burst.
+    fn count_deletions(
+        &mut self,
+        overlay: &mut Overlay<'_>,
+        at: At<'_>,
+        tenant: &Tenant,
+        count: u64,
+    ) -> Result<(), Stop> {
+        let (mut burst, hour) = (running(overlay, tenant)?, at.time.0 / HOUR_MILLIS);
+        let settings = self.governed.policy.settings(tenant.as_str());
+        let limit = settings.deletions_per_hour_max;
+        if limit == 0 || (at.asked_by.is_some() && settings.second_person) {
+            return Ok(());
+        }
+        if hour != burst.hour {
+            let before = if hour == burst.hour + 1 { burst.count } else { 0 };
+            burst = v1::BurstRecord { hour, before, ..v1::BurstRecord::default() };
+        }
+        burst.count += count;
+        burst.stopped =
+            burst.count + (burst.before * (HOUR_MILLIS - at.time.0 % HOUR_MILLIS)).div_ceil(HOUR_MILLIS) >= limit;
+        overlay.put(Table::Burst.of(&Extent::all(tenant)), frame(&burst));
+        if burst.stopped {
+            self.append(
+                overlay,
+                at,
+                Event::new("stop-deleting", Some(Extent::all(tenant)), format!("{limit} in an hour")),
+            );
+        }
+        Ok(())
+    }
+
+    pub(super) fn resume(&mut self, overlay: &mut Overlay<'_>, at: At<'_>, tenant: &Tenant) -> Result<(), Error> {
+        // Else a burst could be kept from ever being noticed.
+        if stopped(overlay)?.contains(tenant) {
+            overlay.delete(Table::Burst.of(&Extent::all(tenant)));
+            self.append(overlay, at, Event::new("resume-deleting", Some(Extent::all(tenant)), ""));
+        }
+        Ok(())
+    }
+
+    fn check_settled(&self, extent: &Extent) -> Result<(), Rejection> {
+        let start = name(extent);
+        let is_staged = self.staged.keys().any(|key| keys::object_name(key).starts_with(&start));
+        if is_staged { Err(Rejection::Unsettled) } else { Ok(()) }
+    }
+
+    pub(super) fn restore(&mut self, overlay: &mut Overlay<'_>, at: At<'_>, extent: &Extent) -> Result<(), Stop> {
+        self.check_settled(extent)?;
+        for one in Trashed::within(overlay, Table::Trash.of(extent), VERSIONS_AT_ONCE)? {
+            let (record, name) = (one.take(overlay)?, keys::object_name(&one.key));
+            let object = read_object(overlay, &name)?.unwrap_or_default();
+            if object.live.as_ref().is_none_or(|live| live.version < record.version) {
+                if let Some(live) = &object.live {
+                    overlay.put(keys::version(&name, VersionNumber(live.version)), frame(live));
+                }
+                overlay.delete(keys::version(&name, one.version));
+                self.newest_changed(overlay, &one.key, object.live.as_ref(), Some(&record))?;
+                overlay
+                    .put(keys::object(&name), frame(&v1::ObjectRecord { newest: object.newest, live: Some(record) }));
+            }
+            keep::note_grown(overlay, at, &Extent::of(&one.key));
+            self.append(overlay, at, Event::of_version("restore", &one.key, one.version));
+        }
+        Ok(())
+    }
+
+    fn check_purge(&self, view: &dyn View, extent: &Extent) -> Result<(), Stop> {
+        running(view, &extent.tenant)?;
+        self.check_free(view, extent)
+    }
+
+    fn purge_one(&mut self, overlay: &mut Overlay<'_>, at: At<'_>, one: &Trashed) -> Result<(), Error> {
+        let record = one.take(overlay)?;
+        self.append(overlay, at, Event::of_version("purge", &one.key, one.version));
+        self.bury(overlay, at, &keys::object_name(&one.key), record)
+    }
+
+    pub(super) fn purge(&mut self, overlay: &mut Overlay<'_>, at: At<'_>, extent: &Extent) -> Result<(), Stop> {
+        if extent.collection.is_none() {
+            return Err(Rejection::NotAllowed("the trash is emptied study by study".to_owned()).into());
+        }
+        self.check_purge(overlay, extent)?;
+        self.check_approved(at, extent.tenant.as_str())?;
+        for one in Trashed::within(overlay, Table::Trash.of(extent), VERSIONS_AT_ONCE)? {
+            self.purge_one(overlay, at, &one)?;
+        }
+        Ok(change_state(overlay, |state| state.purges += 1)?)
+    }
+
+    /// The second step, for what has waited long enough. What is kept by now waits as long again.
+    pub(super) fn purge_ripe(&mut self, overlay: &mut Overlay<'_>, at: At<'_>) -> Result<(), Error> {
+        let now = state(overlay)?.clock_millis;
+        let first = Trashed::within(overlay, Table::Ripening.key(&[]), VERSIONS_AT_ONCE)?;
+        for one in first.into_iter().take_while(|one| one.until_millis <= now) {
+            match self.check_purge(overlay, &Extent::of(&one.key)) {
+                Ok(()) => self.purge_one(overlay, at, &one)?,
+                Err(Stop::Fail(error)) => return Err(error),
+                Err(Stop::Refuse(_)) => {
+                    let again_ms = self.governed.policy.settings(one.key.tenant.as_str()).trash_ms.max(60_000);
+                    one.take(overlay)?;
+                    Trashed { until_millis: now.saturating_add(again_ms), ..one }.put(overlay);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Records stay without their keys: they allow the sweep, and keep their versions from being given again.
+    pub(super) fn erase(&mut self, overlay: &mut Overlay<'_>, at: At<'_>, study: &Extent) -> Result<(), Stop> {
+        self.check_settled(study)?;
+        self.check_purge(overlay, study)?;
+        self.check_approved(at, study.tenant.as_str())?;
+        if state(overlay)?.upgrading {
+            return Err(
+                Rejection::NotAllowed("what an earlier release has stored is still being indexed".to_owned()).into()
+            );
+        }
+        if study.study().is_none() || keep::objects_in(overlay, study)? > 0 {
+            return Err(Rejection::NotAllowed(format!("{study} is no study of which everything is deleted")).into());
+        }
+        for one in Trashed::within(overlay, Table::Trash.of(study), usize::MAX)? {
+            self.purge_one(overlay, at, &one)?;
+        }
+        for (row, mut record) in records(overlay, study)? {
+            let seal = required("seal", record.seal.as_mut())?;
+            let Encryption { key, details, .. } = Encryption::of_nothing(InstanceId([0; 16]));
+            seal.encryption = Some(v1::Encryption { key, details, ..v1::Encryption::default() });
+            seal.content_id = raw(&[0; 32]);
+            overlay.put(row, frame(&record));
+        }
+        for (row, _) in within(overlay, keys::shared_of(&name(study)), usize::MAX)? {
+            overlay.delete(row);
+        }
+        for (row, reason) in within(overlay, Table::Trail.of(study), usize::MAX)? {
+            if !reason.is_empty() {
+                overlay.put(row, Vec::new());
+            }
+        }
+        keep::forget(overlay, study)?;
+        self.append(overlay, at, Event::new("erase", Some(study.clone()), ""));
+        Ok(change_state(overlay, |state| state.purges += 1)?)
+    }
+}

@@ -1,0 +1,382 @@
+//! The policy: who may do what in which tenant, and what each tenant wants kept.
+//!
+//! **Invariants.**
+//! - [`Policy::decide`] is the only answer to "may they?". What no grant allows is denied, and revocation beats every grant.
+//! - Through a gateway nobody may more than the gateway.
+//! - Some operator's certificate can always change the policy, also while the provider of tokens is away.
+
+use std::collections::BTreeSet;
+
+use prost::Message;
+
+use crate::ids::{NodeName, Tenant};
+use crate::origin::{ON_BEHALF_OF_BYTES_MAX, Principal};
+use crate::wire::{Invalid, Parsed, text, v1};
+
+/// All roles.
+pub const ROLES: [&str; 6] = ["reader", "writer", "curator", "auditor", "operator", "emergency"];
+/// Why somebody may say that they ask. Words, not texts: they stay in the audit log for ever.
+pub const PURPOSES: [&str; 7] =
+    ["treatment", "payment", "operations", "research", "legal", "patient-request", "backup"];
+/// Kinds of subjects that certificates prove.
+const CERTIFICATES: [&str; 3] = ["gateway", "operator", "auditor"];
+/// Kinds of subjects that a door names by its own word.
+pub const DOORS: [&str; 3] = ["ae", "web", "console"];
+/// Stands for every name, and for all tenants with the cluster itself.
+pub const ALL: &str = "*";
+/// Some 5,000 grants. More people are granted to by their groups.
+const BYTES_MAX: usize = 256 << 10;
+/// Longer than a life. A date cannot be taken back, so a slip must not make centuries.
+const YEARS_MAX: u32 = 150;
+
+/// What an operation asks of whoever wants it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Need {
+    /// Its word in the audit log.
+    pub action: &'static str,
+    /// One of these.
+    pub roles: &'static [&'static str],
+    /// It needs a fresh strong factor.
+    pub destructive: bool,
+}
+
+impl Need {
+    /// Sees how the cluster is: any role in any tenant.
+    pub const STATUS: Self = Self::of("status", &ROLES);
+    /// Is told where content lies, and its key.
+    pub const READ: Self = Self::of("read", &["reader", "curator"]);
+    /// Stores.
+    pub const STORE: Self = Self::of("store", &["writer"]);
+    /// Corrects, places holds, restores.
+    pub const CURATE: Self = Self::of("curate", &["curator"]);
+    /// Deletes, erases, releases holds.
+    pub const DELETE: Self = Self { destructive: true, ..Self::of("delete", &["curator"]) };
+    /// Sees what keeps studies.
+    pub const EXPLAIN: Self = Self::of("explain", &["curator", "auditor", "operator"]);
+    /// Reads the audit log.
+    pub const AUDIT: Self = Self::of("read-audit", &["auditor"]);
+    /// Looks after nodes, volumes, profiles and keys.
+    pub const OPERATE: Self = Self::of("operate", &["operator"]);
+    /// Changes the policy, empties the trash, gives up nodes.
+    pub const CONTROL: Self = Self { destructive: true, ..Self::OPERATE };
+    /// Takes emergency access.
+    pub const EMERGENCY: Self = Self::of("emergency", &["emergency"]);
+
+    /// Of what is not destructive.
+    pub const fn of(action: &'static str, roles: &'static [&'static str]) -> Self {
+        Self { action, roles, destructive: false }
+    }
+
+    /// The same for another action.
+    #[must_use]
+    pub const fn to(self, action: &'static str) -> Self {
+        Self { action, ..self }
+    }
+}
+
+/// Where a role must have been granted.
+#[derive(Debug, Clone, Copy)]
+pub enum Within<'a> {
+    /// In some tenant.
+    Anywhere,
+    /// In this one.
+    Tenant(&'a Tenant),
+    /// In [`ALL`].
+    Cluster,
+}
+
+/// What a verified token says.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Person {
+    /// `user/NAME`.
+    pub subject: String,
+    /// `group/NAME` each.
+    pub groups: Vec<String>,
+    /// They have shown a strong factor lately.
+    pub stepped_up: bool,
+}
+
+/// Who asks.
+#[derive(Debug, Clone)]
+pub struct Asker {
+    /// The certificate.
+    pub principal: Principal,
+    /// Whom it asks for by its own word, such as `ae/CT1`. That can only take rights away.
+    pub door: Option<String>,
+    /// Whose token it shows.
+    pub person: Option<Person>,
+}
+
+impl Asker {
+    /// The person or system behind the certificate, if there is one.
+    pub fn behind(&self) -> Option<&String> {
+        self.person.as_ref().map(|person| &person.subject).or(self.door.as_ref())
+    }
+
+    /// Who asks in the end.
+    pub fn subject(&self) -> String {
+        self.behind().cloned().unwrap_or_else(|| self.principal.to_string())
+    }
+
+    fn groups(&self) -> &[String] {
+        self.person.as_ref().map_or(&[], |person| &person.groups)
+    }
+}
+
+/// Why somebody may not.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Denial {
+    /// This subject is revoked.
+    Revoked(String),
+    /// This subject lacks the role.
+    NoRole(String),
+    /// A fresh strong factor is missing.
+    StepUp,
+}
+
+/// What one tenant wants, with the defaults filled in.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub struct Settings<'a> {
+    /// Destructive operations need a second person.
+    pub second_person: bool,
+    /// How long what was deleted can be restored.
+    pub trash_ms: u64,
+    /// 0: no limit.
+    pub deletions_per_hour_max: u64,
+    /// How long studies stay.
+    pub rules: &'a [v1::RetentionRule],
+}
+
+/// A [`v1::Policy`] that was checked.
+#[derive(Debug, Clone, PartialEq)]
+pub struct Policy(v1::Policy);
+
+impl Eq for Policy {}
+
+impl Policy {
+    /// The policy of a new cluster: gateways and their doors reach the tenant `main`, and no other.
+    pub fn first() -> Self {
+        Self::granting("main")
+    }
+
+    /// What counts in a cluster of an earlier release until it is given a policy: all is as it was.
+    pub fn of_upgraded() -> Self {
+        Self::granting(ALL)
+    }
+
+    fn granting(tenant: &str) -> Self {
+        let grant = |kind: &str, tenant: &str, roles: &[&str]| v1::Grant {
+            to: format!("{kind}/{ALL}"),
+            tenant: tenant.to_owned(),
+            roles: roles.iter().map(ToString::to_string).collect(),
+            unattended: roles.contains(&"curator"),
+        };
+        let grants = vec![
+            grant("operator", ALL, &["reader", "writer", "curator", "auditor", "operator"]),
+            grant("auditor", ALL, &["auditor"]),
+            grant("gateway", tenant, &["reader", "writer", "curator"]),
+            grant("ae", tenant, &["reader", "writer"]),
+            grant("web", tenant, &["reader", "writer"]),
+            grant("console", tenant, &["reader"]),
+        ];
+        Self(v1::Policy { grants, ..v1::Policy::default() })
+    }
+
+    /// What it says.
+    pub fn message(&self) -> &v1::Policy {
+        &self.0
+    }
+
+    /// The same as the next version.
+    #[must_use]
+    pub fn next(&self) -> Self {
+        Self(v1::Policy { version: self.0.version.saturating_add(1), ..self.0.clone() })
+    }
+
+    /// For how many seconds a node serves without having reached a leader.
+    pub fn offline_s(&self) -> u64 {
+        self.0.offline_s.unwrap_or(45).into()
+    }
+
+    /// What `tenant` wants.
+    pub fn settings(&self, tenant: &str) -> Settings<'_> {
+        let own = self.0.tenants.iter().find(|own| own.name == tenant);
+        let (trash_s, deletions) = if self.0.version == 0 { (0, 0) } else { (7 * 86_400, 10_000) };
+        Settings {
+            second_person: own.is_some_and(|own| own.second_person),
+            trash_ms: u64::from(own.and_then(|own| own.trash_s).unwrap_or(trash_s)) * 1_000,
+            deletions_per_hour_max: own.and_then(|own| own.deletions_per_hour_max).unwrap_or(deletions).into(),
+            rules: own.map_or(&[], |own| &own.rules),
+        }
+    }
+
+    /// Whether `subject` may do nothing.
+    pub fn is_revoked(&self, subject: &str) -> bool {
+        self.0.revoked.iter().any(|pattern| names(pattern, subject))
+    }
+
+    /// The grants of who asks in the end.
+    pub fn grants_of(&self, asker: &Asker) -> Vec<v1::Grant> {
+        self.granted(&asker.subject(), asker.groups()).cloned().collect()
+    }
+
+    fn granted<'a>(&'a self, subject: &'a str, groups: &'a [String]) -> impl Iterator<Item = &'a v1::Grant> {
+        let is_meant = move |to: &str| names(to, subject) || groups.iter().any(|group| names(to, group));
+        self.0.grants.iter().filter(move |grant| is_meant(&grant.to))
+    }
+
+    /// Refuses whoever is revoked, or asks through somebody who is.
+    ///
+    /// # Errors
+    /// [`Denial::Revoked`].
+    pub fn admit(&self, asker: &Asker) -> Result<(), Denial> {
+        if self.0.revoked.is_empty() {
+            return Ok(());
+        }
+        let certificate = asker.principal.to_string();
+        let mut subjects = [&certificate].into_iter().chain(asker.behind()).chain(&asker.door).chain(asker.groups());
+        subjects
+            .find(|subject| self.is_revoked(subject))
+            .map_or(Ok(()), |subject| Err(Denial::Revoked(subject.clone())))
+    }
+
+    /// Whether `asker` may. A node may all: it has the whole catalog. A person's roles count in place of those of an operator's or
+    /// auditor's certificate.
+    ///
+    /// # Errors
+    /// Why not.
+    pub fn decide(&self, asker: &Asker, need: Need, within: Within<'_>) -> Result<(), Denial> {
+        self.admit(asker)?;
+        let reaches = |grant: &&v1::Grant| match within {
+            Within::Anywhere => true,
+            Within::Tenant(tenant) => grant.tenant == ALL || grant.tenant == tenant.as_str(),
+            Within::Cluster => grant.tenant == ALL,
+        };
+        // Answers whether the role is granted for unattended use.
+        let holds = |subject: &str, groups: &[String], need: Need| {
+            let fits = |grant: &&v1::Grant| grant.roles.iter().any(|role| need.roles.contains(&role.as_str()));
+            let fitting = self.granted(subject, groups).filter(reaches).filter(fits);
+            fitting.map(|grant| grant.unattended).max().ok_or_else(|| Denial::NoRole(subject.to_owned()))
+        };
+        // What a gateway passes on in an emergency is reading.
+        let of_certificate = if need == Need::EMERGENCY { Need::READ } else { need };
+        let mut may_destroy = match (&asker.principal, &asker.person) {
+            (Principal::Node(_), _) | (Principal::Operator(_) | Principal::Auditor(_), Some(_)) => true,
+            (principal, Some(_)) => holds(&principal.to_string(), &[], of_certificate)?,
+            (principal, None) => holds(&principal.to_string(), &[], need)?,
+        };
+        if let Some(door) = &asker.door {
+            may_destroy = holds(door, &[], need)?;
+        }
+        if let Some(person) = &asker.person {
+            holds(&person.subject, &person.groups, need)?;
+            may_destroy = person.stepped_up;
+        }
+        if need.destructive && !may_destroy { Err(Denial::StepUp) } else { Ok(()) }
+    }
+}
+
+fn names(pattern: &str, subject: &str) -> bool {
+    pattern == subject || pattern.strip_suffix("/*").is_some_and(|kind| kind == kind_of(subject))
+}
+
+/// What stands before the slash of a subject.
+pub fn kind_of(subject: &str) -> &str {
+    subject.split_once('/').map_or("", |(kind, _)| kind)
+}
+
+fn ensure(fine: bool, field: &str, rule: impl FnOnce() -> String) -> Parsed<()> {
+    if fine { Ok(()) } else { Err(Invalid::new(field, rule())) }
+}
+
+/// Refuses what is not `KIND/NAME` with one of these kinds.
+///
+/// # Errors
+/// What would be right.
+pub fn check_subject(field: &str, subject: &str, kinds: &[&str]) -> Parsed<()> {
+    let is_plain = subject.len() <= ON_BEHALF_OF_BYTES_MAX && !subject.contains(char::is_control);
+    let rule = || format!("{subject:?} must read KIND/NAME, with one of the kinds {}", kinds.join(", "));
+    ensure(is_plain && kinds.contains(&kind_of(subject)), field, rule)
+}
+
+/// Refuses the name of a hold or rule that is no DNS label.
+///
+/// # Errors
+/// What would be right.
+pub fn check_label(field: &str, name: &str) -> Parsed<()> {
+    let rule = || format!("{name:?} must be 1 to 63 small letters, digits and '-'");
+    ensure(name.parse::<NodeName>().is_ok(), field, rule)
+}
+
+/// For how many seconds a strong factor is fresh.
+pub fn step_up_s(oidc: &v1::Oidc) -> u64 {
+    oidc.step_up_s.unwrap_or(300).into()
+}
+
+/// Whether nobody on the way can read or change what goes to this address.
+pub fn is_safe_url(url: &str) -> bool {
+    let authority = url.strip_prefix("http://").and_then(|rest| rest.split('/').next()?.split_once(':'));
+    url.starts_with("https://")
+        || matches!(authority, Some(("127.0.0.1" | "localhost", port)) if port.parse::<u16>().is_ok())
+}
+
+fn check_grant(grant: &v1::Grant, kinds: &[&str]) -> Parsed<()> {
+    check_subject("grants.to", &grant.to, kinds)?;
+    if grant.tenant != ALL {
+        text::<Tenant>("grants.tenant", &grant.tenant)?;
+    }
+    let known = !grant.roles.is_empty() && grant.roles.iter().all(|role| ROLES.contains(&role.as_str()));
+    ensure(known, "grants.roles", || format!("{:?} must be some of {}", grant.roles, ROLES.join(", ")))?;
+    let rule = || format!("is for certificates, and {} is none", grant.to);
+    ensure(!grant.unattended || CERTIFICATES.contains(&kind_of(&grant.to)), "grants.unattended", rule)
+}
+
+fn check_tenant(tenant: &v1::TenantPolicy) -> Parsed<()> {
+    text::<Tenant>("tenants.name", &tenant.name)?;
+    let mut seen = BTreeSet::new();
+    tenant.rules.iter().try_for_each(|rule| {
+        check_label("rules.name", &rule.name)?;
+        ensure(seen.insert(&rule.name), "rules.name", || format!("{} is there twice", rule.name))?;
+        let longest = rule.years.max(rule.years_if_latest).max(rule.until_age);
+        let what = || format!("{} needs years, years_if_latest or until_age, from 1 to {YEARS_MAX}", rule.name);
+        ensure(matches!(longest, Some(1..=YEARS_MAX)), "rules", what)
+    })
+}
+
+/// Replicas read policies from the log by this: what it accepts once, it must accept for ever.
+impl TryFrom<v1::Policy> for Policy {
+    type Error = Invalid;
+    fn try_from(message: v1::Policy) -> Parsed<Self> {
+        let policy = Self(message);
+        let said = &policy.0;
+        let size = v1::Policy { version: 0, ..said.clone() }.encoded_len();
+        ensure(size <= BYTES_MAX, "grants", || format!("a policy has at most {BYTES_MAX} bytes: grant to groups"))?;
+        ensure(policy.offline_s() >= 5, "offline_s", || "must be 5 or more".to_owned())?;
+        let mut kinds = [&CERTIFICATES[..], &["user", "group"], &DOORS].concat();
+        said.grants.iter().try_for_each(|grant| check_grant(grant, &kinds))?;
+        kinds.push("node");
+        let mut subjects = said.grants.iter().map(|grant| &grant.to).chain(&said.revoked);
+        let is_plain = |subject: &String| !subject.contains('*') || *subject == format!("{}/*", kind_of(subject));
+        ensure(subjects.all(is_plain), "grants.to", || "a star stands for a whole name only: KIND/*".to_owned())?;
+        said.revoked.iter().try_for_each(|subject| check_subject("revoked", subject, &kinds))?;
+        let mut seen = BTreeSet::new();
+        for tenant in &said.tenants {
+            check_tenant(tenant)?;
+            ensure(seen.insert(&tenant.name), "tenants.name", || format!("{} is there twice", tenant.name))?;
+        }
+        if let Some(oidc) = &said.oidc {
+            ensure(is_safe_url(&oidc.issuer), "oidc.issuer", || "must begin with https://".to_owned())?;
+            ensure(!oidc.client_id.is_empty(), "oidc.client_id", || "must be set".to_owned())?;
+        }
+        let can_change = |grant: &v1::Grant| {
+            (grant.to == "operator/*" || matches!(grant.to.parse(), Ok(Principal::Operator(_))))
+                && (grant.unattended && grant.tenant == ALL && !policy.is_revoked(&grant.to))
+                && grant.roles.iter().any(|role| role == "operator")
+        };
+        ensure(said.grants.iter().any(can_change), "grants", || {
+            "everybody could be locked out: keep one grant of the role operator in \"*\", unattended, to an operator's certificate"
+                .to_owned()
+        })?;
+        Ok(policy)
+    }
+}

@@ -1,0 +1,83 @@
+//! Commands of access, audit and retention.
+
+use super::{Invalid, Parsed, fixed, parse, parse_all, raw, required, text, v1};
+use crate::catalog::govern::{Accessed, Govern, Pseudonym};
+use crate::ids::{Digest, LogIndex, WallMillis};
+use v1::govern::Kind;
+
+impl From<&Govern> for v1::Govern {
+    fn from(govern: &Govern) -> Self {
+        let kind = match govern.clone() {
+            Govern::SetPolicy(policy) => Kind::SetPolicy(policy.message().clone()),
+            Govern::Record(Accessed { action, extents, refused, purpose, recipient }) => {
+                let extents = extents.iter().map(ToString::to_string).collect();
+                Kind::Record(v1::Accessed { action, extents, refused, purpose, recipient })
+            }
+            Govern::Retain { extent, seen, policy_version, found } => Kind::Retain(v1::Retain {
+                extent: extent.to_string(),
+                seen: seen.0,
+                policy_version,
+                found: Some(found),
+            }),
+            Govern::Hold(extent, name, reason) => Kind::Hold(v1::Hold { extent: extent.to_string(), name, reason }),
+            Govern::Release(extent, name) => {
+                Kind::Release(v1::Hold { extent: extent.to_string(), name, reason: raw(&[]) })
+            }
+            Govern::Restore(extent) => Kind::Restore(extent.to_string()),
+            Govern::Purge(extent) => Kind::Purge(extent.to_string()),
+            Govern::Erase(extent) => Kind::Erase(extent.to_string()),
+            Govern::Resume(tenant) => Kind::Resume(tenant.to_string()),
+            Govern::Emergency(tenant, patient, reason) => {
+                Kind::Emergency(v1::GrantEmergency { tenant: tenant.to_string(), patient: raw(&patient), reason })
+            }
+            Govern::Request(all) => {
+                Kind::Request(v1::Commands { commands: all.iter().map(v1::Command::from).collect() })
+            }
+            Govern::Approve(digest) => Kind::Approve(raw(&digest.0)),
+            Govern::Decline(digest) => Kind::Decline(raw(&digest.0)),
+            Govern::Tick(clock, elapsed_ms) => Kind::Tick(v1::Tick { clock_millis: clock.0, elapsed_ms }),
+        };
+        Self { kind: Some(kind) }
+    }
+}
+
+impl TryFrom<v1::Govern> for Govern {
+    type Error = Invalid;
+    fn try_from(message: v1::Govern) -> Parsed<Self> {
+        let extent = |extent: &String| text("extent", extent);
+        Ok(match required("kind", message.kind)? {
+            Kind::SetPolicy(policy) => Self::SetPolicy(parse("set_policy", Some(policy))?),
+            Kind::Record(v1::Accessed { action, extents, refused, purpose, recipient }) => {
+                let extents = extents.iter().map(extent).collect::<Parsed<_>>()?;
+                Self::Record(Accessed { action, extents, refused, purpose, recipient })
+            }
+            Kind::Retain(it) => {
+                let found = required("found", it.found)?;
+                found
+                    .patients
+                    .iter()
+                    .chain(&found.former)
+                    .try_for_each(|patient| fixed("patients", patient).map(|_: Pseudonym| ()))?;
+                Self::Retain {
+                    extent: extent(&it.extent)?,
+                    seen: LogIndex(it.seen),
+                    policy_version: it.policy_version,
+                    found,
+                }
+            }
+            Kind::Hold(it) => Self::Hold(extent(&it.extent)?, it.name, it.reason),
+            Kind::Release(it) => Self::Release(extent(&it.extent)?, it.name),
+            Kind::Restore(it) => Self::Restore(extent(&it)?),
+            Kind::Purge(it) => Self::Purge(extent(&it)?),
+            Kind::Erase(it) => Self::Erase(extent(&it)?),
+            Kind::Resume(it) => Self::Resume(text("resume", &it)?),
+            Kind::Emergency(it) => {
+                Self::Emergency(text("tenant", &it.tenant)?, fixed("patient", &it.patient)?, it.reason)
+            }
+            Kind::Request(it) => Self::Request(parse_all("commands", it.commands)?),
+            Kind::Approve(it) => Self::Approve(Digest(fixed("approve", &it)?)),
+            Kind::Decline(it) => Self::Decline(Digest(fixed("decline", &it)?)),
+            Kind::Tick(it) => Self::Tick(WallMillis(it.clock_millis), it.elapsed_ms),
+        })
+    }
+}

@@ -1,0 +1,242 @@
+//! Answers of `governance.proto`, but for the audit log.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use bytes::Bytes;
+use futures::future::join_all;
+use pacsvault_model::{
+    catalog::{
+        View,
+        govern::{Accessed, Govern, approval, keep, trash},
+        query,
+    },
+    ids::{Extent, ShardIndex, StripeIndex, Tenant, VolumeId},
+    layout::NodeState,
+    limits::LIST_ROWS_MAX,
+    policy::{Need, Policy, Within, check_label},
+    shard::ShardId,
+    wire::{Invalid, optional_text, text, v1},
+};
+use pacsvault_ports::peer::{Class, Fault, PeerExt, Scope, ShardProof, Target, VerifyShards};
+
+use crate::{Error, denied, guard::Asking, rules};
+
+/// Studies in one page.
+const PAGE_STUDIES: usize = 500;
+/// Records whose shards are looked for in one page, and how long their holders have.
+const PAGE_RECORDS: usize = 200;
+const HOLDERS_WITHIN: Duration = Duration::from_secs(3);
+const REASON_BYTES_MAX: usize = 1_000;
+
+impl Asking<'_> {
+    pub(crate) async fn access(&self, asked: v1::AccessRequest) -> Result<v1::AccessReply, Error> {
+        if let Some(tenant) = optional_text("store_in", &asked.store_in)? {
+            let need = Need::of("store", &["writer", "curator"]);
+            self.require(need, Some(&Extent::all(&tenant))).await?;
+        } else if asked.needs_role {
+            self.require_within(Need::STATUS, Within::Anywhere, None).await?;
+        } else {
+            self.catch_up().await;
+            self.require_admitted().await?;
+        }
+        let policy = self.governance.policy();
+        Ok(v1::AccessReply {
+            subject: self.asker.subject(),
+            grants: policy.grants_of(&self.asker),
+            stepped_up: self.asker.person.as_ref().is_some_and(|person| person.stepped_up),
+            oidc: policy.message().oidc.clone(),
+        })
+    }
+
+    pub(crate) async fn overview(&self, asked: v1::OverviewRequest) -> Result<v1::OverviewReply, Error> {
+        let tenant: Tenant = text("tenant", &asked.tenant)?;
+        let (whole, own) = (Need::of("read-policy", &["operator", "auditor"]), Extent::all(&tenant));
+        if asked.whole { self.require(whole, None) } else { self.require(Need::EXPLAIN, Some(&own)) }.await?;
+        let sees_all = self.may(whole, Within::Cluster);
+        let (mut policy, now) = (self.governance.policy().message().clone(), self.governance.now()?);
+        if !sees_all {
+            policy.tenants.retain(|own| own.name == asked.tenant);
+            (policy.grants, policy.revoked) = Default::default();
+        }
+        let reply = self.governance.scan(move |view| {
+            let mut requests = approval::requests(view)?;
+            requests
+                .retain(|it| now.0 < it.until_millis && approval::tenant_of(it).map_or(sees_all, |own| own == tenant));
+            let (holds, stopped) = (keep::holds_in(view, &tenant)?, trash::stopped(view)?.contains(&tenant));
+            Ok(v1::OverviewReply { policy: Some(policy), holds, requests, stopped })
+        });
+        reply.await
+    }
+
+    pub(crate) async fn explain(&self, asked: v1::ExplainRequest) -> Result<v1::ExplainReply, Error> {
+        let (governance, extent) = (self.governance, text::<Extent>("extent", &asked.extent)?);
+        // That somebody is a patient is nothing for operators.
+        let need = if asked.patient.is_empty() { Need::EXPLAIN } else { Need::of("explain", &["curator", "auditor"]) };
+        self.require(need, Some(&extent)).await?;
+        let keyring = governance.parts.keys.to_read();
+        let is_whole = keyring.is_ok() && asked.page_token.is_empty() && governance.catch_up(&extent.tenant).await?;
+        let mut named = extent.collection.is_some().then(|| vec![extent.clone()]);
+        if !asked.patient.is_empty() {
+            keyring.clone()?;
+            if !is_whole {
+                return Err(Fault::new(
+                    Class::Retry,
+                    "PV-UNAVAILABLE",
+                    "many studies wait to be looked at, or this node lacks their keys",
+                )
+                .into());
+            }
+            named = Some(governance.patient(&extent.tenant, &asked.patient)?.1);
+        }
+        self.record(self.accessed("explain", named.clone().unwrap_or_else(|| vec![extent.clone()]))).await?;
+        asked.trial.iter().try_for_each(|trial| rules::check(&trial.rules))?;
+        let (policy, now) = (governance.policy(), governance.now()?);
+        let reply = governance.scan(move |view| {
+            let (extents, next) =
+                named.map_or_else(|| listed(view, &extent.tenant, &asked), |all| Ok((all, Bytes::new())))?;
+            let mut standings = Vec::new();
+            for one in extents {
+                let mut standing = standing(view, &policy, &one)?;
+                if let Some(trial) = &asked.trial {
+                    let known = keep::retention(view, &one)?;
+                    standing.trial = rules::assess(view, &*keyring.clone()?, &trial.rules, &one, now)?.dates;
+                    standing.trial.retain(|date| now.0 < date.until_millis && !keep::covers(&known, date));
+                }
+                if asked.versions && extent.study().is_some() {
+                    standing.versions = trash::visible(view, &one)?;
+                    standing.versions.truncate(approval::COMMANDS_MAX);
+                }
+                standings.push(standing);
+            }
+            Ok(v1::ExplainReply { standings, next_page_token: next })
+        });
+        reply.await
+    }
+
+    fn sealed_reason(&self, tenant: &Tenant, reason: &str) -> Result<Bytes, Error> {
+        if reason.trim().is_empty() || reason.len() > REASON_BYTES_MAX || reason.contains(char::is_control) {
+            return Err(Invalid::new("reason", format!("must be one line of 1 to {REASON_BYTES_MAX} bytes")).into());
+        }
+        let parts = &self.governance.parts;
+        let random = u128::from(parts.env.random()) << 64 | u128::from(parts.env.random());
+        Ok(parts.keys.to_read()?.seal_reason(tenant, reason, random.to_be_bytes()))
+    }
+
+    pub(crate) async fn place_hold(&self, asked: v1::PlaceHoldRequest) -> Result<v1::PlaceHoldReply, Error> {
+        let extent: Extent = text("extent", &asked.extent)?;
+        self.require(Need::CURATE.to("hold"), Some(&extent)).await?;
+        check_label("name", &asked.name)?;
+        let reason =
+            if asked.reason.is_empty() { Bytes::new() } else { self.sealed_reason(&extent.tenant, &asked.reason)? };
+        self.governance.propose(self.origin()?, vec![Govern::Hold(extent, asked.name, reason).into()]).await?;
+        Ok(v1::PlaceHoldReply {})
+    }
+
+    pub(crate) async fn emergency(&self, asked: v1::EmergencyRequest) -> Result<v1::EmergencyReply, Error> {
+        let (governance, tenant) = (self.governance, text::<Tenant>("tenant", &asked.tenant)?);
+        self.require(Need::EMERGENCY, Some(&Extent::all(&tenant))).await?;
+        if self.origin()?.proven() != self.asker.subject() {
+            return Err(denied("emergency access is for somebody who has signed in"));
+        }
+        let reason = self.sealed_reason(&tenant, &asked.reason)?;
+        // Behind a backlog the studies that are known are better than none.
+        governance.catch_up(&tenant).await?;
+        let found = governance.patient(&tenant, &asked.patient);
+        if found.is_err() {
+            self.record(Accessed { refused: true, ..self.accessed("emergency", [Extent::all(&tenant)]) }).await?;
+        }
+        let (patient, _) = found?;
+        governance.propose(self.origin()?, vec![Govern::Emergency(tenant.clone(), patient, reason).into()]).await?;
+        tracing::warn!(subject = self.asker.subject(), %tenant, "emergency access was taken");
+        governance.confirm().await?;
+        Ok(v1::EmergencyReply { studies: self.opened(&tenant)?.iter().map(ToString::to_string).collect() })
+    }
+
+    pub(crate) async fn remains(&self, asked: v1::RemainsRequest) -> Result<v1::RemainsReply, Error> {
+        let extent: Extent = text("extent", &asked.extent)?;
+        self.require(Need::EXPLAIN, Some(&extent)).await?;
+        extent.study().ok_or_else(|| Invalid::new("extent", "must be a study"))?;
+        let keyring = self.governance.parts.keys.to_read()?;
+        let skip = asked.page_token.first_chunk().copied().map_or(0, usize::from_be_bytes);
+        let found = self.governance.scan(move |view| {
+            let (all, mut reply) = (trash::ever_stored(view, &extent)?, v1::RemainsReply::default());
+            let mut places: BTreeMap<VolumeId, Vec<ShardId>> = BTreeMap::new();
+            for sealed in all.iter().skip(skip).take(PAGE_RECORDS) {
+                reply.records += 1;
+                reply.opened += u64::from(keyring.open(&sealed.seal.key, &sealed.seal.encryption).is_ok());
+                for (one, stripe) in sealed.seal.stripes.iter().zip((0..).map(StripeIndex)) {
+                    let former = sealed.moved.get(&stripe).into_iter().flat_map(|moved| moved.former.clone());
+                    for (shard, volume) in (0..).map(ShardIndex).zip(one.placement.iter().copied()).chain(former) {
+                        places.entry(volume).or_default().push(ShardId {
+                            instance: sealed.seal.instance,
+                            stripe,
+                            shard,
+                        });
+                    }
+                }
+            }
+            if all.len().saturating_sub(skip) > PAGE_RECORDS {
+                reply.next_page_token = (skip + PAGE_RECORDS).to_be_bytes().to_vec().into();
+            } else {
+                let shared = trash::ever_shared(view, &extent)?.len() as u64;
+                (reply.records, reply.opened) = (reply.records + shared, reply.opened + shared);
+            }
+            Ok((reply, places))
+        });
+        let (mut reply, places) = found.await?;
+        let lists =
+            places.iter().flat_map(|(volume, all)| all.chunks(LIST_ROWS_MAX).map(|some| (*volume, some.to_vec())));
+        let asked: Vec<_> = lists.map(|(volume, shards)| self.count_on(volume, shards)).collect();
+        for (there, unheard) in join_all(asked).await {
+            (reply.shards, reply.unheard) = (reply.shards + there, reply.unheard + unheard);
+        }
+        Ok(reply)
+    }
+
+    /// How many of these shards a volume has, and of how many it says nothing. Disks of removed nodes are beyond the cluster.
+    async fn count_on(&self, volume: VolumeId, shards: Vec<ShardId>) -> (u64, u64) {
+        let count = shards.len() as u64;
+        let Some(layout) = self.governance.replica().ok().and_then(|replica| replica.layout()) else {
+            return (0, count);
+        };
+        let Some(node) = layout.node_of(volume).filter(|node| node.state != NodeState::Removed) else { return (0, 0) };
+        let target = Target { address: node.address.clone(), name: Some(node.name.clone()) };
+        let proofs = self.governance.parts.peer.ask(&target, VerifyShards { volume, shards }, HOLDERS_WITHIN).await;
+        proofs
+            .map_or((0, count), |all| (all.iter().filter(|it| !matches!(it, ShardProof::Missing(_))).count() as u64, 0))
+    }
+}
+
+/// A page of a tenant's studies, or of what has something in the trash; and the next token.
+fn listed(view: &dyn View, tenant: &Tenant, asked: &v1::ExplainRequest) -> Result<(Vec<Extent>, Bytes), Error> {
+    if !asked.trashed {
+        let page = query::list(view, tenant, &Scope::Studies, &asked.page_token, PAGE_STUDIES)?;
+        let extents =
+            page.collections.into_iter().map(|row| Extent { tenant: tenant.clone(), collection: Some(row.collection) });
+        return Ok((extents.collect(), page.next_page_token.into()));
+    }
+    let (after, mut all) = (optional_text("page_token", &String::from_utf8_lossy(&asked.page_token))?, Vec::new());
+    while let Some(next) = trash::next_trashed(view, tenant, all.last().or(after.as_ref()))? {
+        let token = next.to_string();
+        all.push(next);
+        if all.len() == PAGE_STUDIES {
+            return Ok((all, token.into()));
+        }
+    }
+    Ok((all, Bytes::new()))
+}
+
+fn standing(view: &dyn View, policy: &Policy, extent: &Extent) -> Result<v1::Standing, Error> {
+    let (retention, purges) = (keep::retention(view, extent)?, trash::trashed(view, extent)?);
+    Ok(v1::Standing {
+        extent: extent.to_string(),
+        objects: keep::objects_in(view, extent)?,
+        kept: keep::kept(view, policy, extent)?.map(|why| why.to_string()).unwrap_or_default(),
+        holds: keep::holds_on(view, extent)?,
+        mixed: retention.patients.len() + retention.former.len() > 1,
+        dates: retention.dates,
+        trashed: purges.len() as u64,
+        purge_millis: purges.iter().map(|one| one.until_millis).min().unwrap_or(0),
+        ..v1::Standing::default()
+    })
+}

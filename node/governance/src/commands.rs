@@ -1,0 +1,193 @@
+//! Each proposal: which role its commands need, and whose they are.
+//!
+//! **Invariants.** Only a token puts a person into an origin. Asking for approval, and giving it, need all that the commands themselves need.
+
+use pacsvault_model::{
+    catalog::{
+        Command, Outcome, Rejection, Seal,
+        command::{Rewrap, Wrapped},
+        govern::{Govern, approval},
+        query,
+    },
+    documents::{CORRECTION, correction_of, is_disposable},
+    ids::{Extent, ObjectKey, VersionNumber},
+    origin::{PERSON, Principal},
+    policy::{Need, Within},
+    wire::{Invalid, Proposal},
+};
+use pacsvault_ports::peer::{Fault, Reply, Request, rejected};
+
+use crate::{Error, denied, guard::Asking, rules};
+
+/// Who proposes a command of governance.
+#[derive(PartialEq, Eq)]
+enum Source {
+    /// A node makes it, and passes it to the leader.
+    Node,
+    /// Whoever has the role, through any node.
+    Anybody,
+    /// Whoever has the role, at the leader.
+    AtLeader,
+    /// The leader, which does not come this way.
+    Nobody,
+}
+
+fn source(command: &Command) -> Source {
+    let Command::Govern(govern) = command else { return Source::Anybody };
+    match **govern {
+        Govern::Record(_) | Govern::Retain { .. } | Govern::Hold(..) | Govern::Emergency(..) => Source::Node,
+        Govern::Restore(_) | Govern::Decline(_) => Source::Anybody,
+        Govern::SetPolicy(_)
+        | Govern::Release(..)
+        | Govern::Purge(_)
+        | Govern::Erase(_)
+        | Govern::Resume(_)
+        | Govern::Request(_)
+        | Govern::Approve(_) => Source::AtLeader,
+        Govern::Tick(..) => Source::Nobody,
+    }
+}
+
+fn dated_study(command: &Command) -> Option<&Extent> {
+    let Command::Govern(govern) = command else { return None };
+    if let Govern::Retain { extent, .. } = &**govern { Some(extent) } else { None }
+}
+
+impl Asking<'_> {
+    pub(crate) async fn propose(&self, mut proposal: Proposal) -> Result<Reply, Error> {
+        self.require_within(Need::STATUS.to("change"), Within::Anywhere, None).await?;
+        let has = |wanted| proposal.iter().any(|command| source(command) == wanted);
+        let (from_node, at_leader) = (matches!(self.caller, Principal::Node(_)), has(Source::AtLeader));
+        let is_forwarded = from_node && self.actor.is_none();
+        if has(Source::Nobody) || (at_leader && from_node) || (has(Source::Node) && !is_forwarded) {
+            return Err(denied(format!("{} may not propose this", self.caller)));
+        }
+        if at_leader && matches!(self.caller, Principal::Gateway(_)) && self.asker.person.is_none() {
+            return Err(denied(
+                "this needs a person, or an operator's certificate: a gateway's lies on an exposed machine",
+            ));
+        }
+        let dated: Vec<Extent> = proposal.iter().filter_map(dated_study).cloned().collect();
+        // Who has keys takes nobody's word for what rules say.
+        if !dated.is_empty() && self.governance.parts.keys.to_read().is_ok() {
+            if dated.len() < proposal.commands.len() {
+                return Err(denied("dates are proposed by themselves"));
+            }
+            let is_done = Box::pin(self.governance.assess(dated)).await?;
+            let outcome =
+                if is_done { Outcome::Done } else { Outcome::Rejected(Rejection::Changed("the keyring".to_owned())) };
+            return Ok(Reply::Propose(vec![outcome; proposal.commands.len()]));
+        }
+        for command in proposal.iter() {
+            if let Command::Rewrap(rewrap) = command {
+                self.check_rewrap(rewrap)?;
+            }
+        }
+        if is_forwarded {
+            return self.pass(Request::Propose(proposal)).await;
+        }
+        if proposal.iter().any(|command| matches!(command, Command::Govern(_))) {
+            Box::pin(self.governance.confirm()).await?;
+        }
+        let mut needs = Vec::new();
+        proposal.iter().try_for_each(|command| self.needs(command, &mut needs))?;
+        needs.dedup();
+        for (need, about) in &needs {
+            self.require(*need, about.as_ref()).await?;
+        }
+        proposal.origin.principal = self.asker.principal.clone();
+        match self.asker.behind() {
+            Some(subject) => proposal.origin.on_behalf_of.clone_from(subject),
+            None if proposal.origin.on_behalf_of.starts_with(PERSON) => {
+                return Err(denied("only a token names a user/"));
+            }
+            None => {}
+        }
+        if !at_leader {
+            return self.pass(Request::Propose(proposal)).await;
+        }
+        let outcomes = self.governance.replica()?.propose_local(proposal).await;
+        let told =
+            |fault: Fault| Fault { message: format!("the leader must be asked for this itself: {fault}"), ..fault };
+        Ok(Reply::Propose(outcomes.map_err(told)?))
+    }
+
+    /// Adds what `command` needs, and what of; `None` is the cluster.
+    fn needs(&self, command: &Command, needs: &mut Vec<(Need, Option<Extent>)>) -> Result<(), Error> {
+        let need = match command {
+            Command::Seal(seal) => (self.to_seal(seal), Some(Extent::of(&seal.key))),
+            Command::Stage(stage) => (self.to_seal(&stage.seal), Some(Extent::of(&stage.seal.key))),
+            Command::Settle(settle) => (Need::of("store", &["writer", "curator"]), Some(Extent::of(&settle.key))),
+            Command::Delete { key, version } => (self.to_delete(key, *version)?, Some(Extent::of(key))),
+            Command::SetStudyProfile { tenant, .. } => (Need::OPERATE, Some(Extent::all(tenant))),
+            Command::SetNodeState { .. } | Command::SetVolumeState { .. } => (Need::CONTROL, None),
+            Command::Rewrap(_) if self.governance.parts.keys.to_read().is_err() => (Need::CONTROL, None),
+            Command::Govern(govern) => match &**govern {
+                Govern::SetPolicy(policy) => {
+                    policy.message().tenants.iter().try_for_each(|tenant| rules::check(&tenant.rules))?;
+                    if policy.admit(&self.asker).is_err() {
+                        return Err(Invalid::new("revoked", "that is you: somebody else must revoke you").into());
+                    }
+                    (Need::CONTROL.to("set-policy"), None)
+                }
+                Govern::Release(extent, _) => (Need::DELETE.to("release"), Some(extent.clone())),
+                Govern::Erase(extent) => (Need::DELETE.to("erase"), Some(extent.clone())),
+                Govern::Restore(extent) => (Need::CURATE.to("restore"), Some(extent.clone())),
+                Govern::Purge(extent) => (Need::CONTROL.to("purge"), Some(extent.clone())),
+                Govern::Resume(tenant) => (Need::CONTROL.to("resume-deleting"), Some(Extent::all(tenant))),
+                Govern::Request(commands) => {
+                    approval::check(commands).map_err(|why| rejected(&why))?;
+                    return commands.iter().try_for_each(|command| self.needs(command, needs));
+                }
+                Govern::Approve(digest) | Govern::Decline(digest) => {
+                    let request = approval::request(self.governance.view()?.as_ref(), *digest)?;
+                    let request = request.ok_or_else(|| denied(format!("no request {digest} waits")))?;
+                    return approval::commands(&request)?.iter().try_for_each(|command| self.needs(command, needs));
+                }
+                _ => return Err(denied("only nodes propose this")),
+            },
+            _ => (Need::OPERATE, None),
+        };
+        needs.push(need);
+        Ok(())
+    }
+
+    fn to_seal(&self, seal: &Seal) -> Need {
+        let study = seal.key.study().filter(|_| seal.key.document().is_some());
+        let correction = |study| {
+            Some(self.governance.parts.keys.to_read().ok()?.catalog_key(&correction_of(&seal.key.tenant, study)))
+        };
+        let corrects = seal.media_type == CORRECTION || study.and_then(correction).as_ref() == Some(&seal.key);
+        if corrects { Need::CURATE.to("correct") } else { Need::STORE }
+    }
+
+    /// Writers clear away what is disposable, version by version.
+    fn to_delete(&self, key: &ObjectKey, version: Option<VersionNumber>) -> Result<Need, Error> {
+        if version.is_none() || self.may(Need::DELETE, Within::Tenant(&key.tenant)) {
+            return Ok(Need::DELETE);
+        }
+        let view = self.governance.view()?;
+        // One that is gone already is judged as the newer one.
+        let newer = query::lookup(view.as_ref(), key, None)?.filter(|newest| Some(newest.version) > version);
+        let found = query::lookup(view.as_ref(), key, version)?.or(newer);
+        Ok(if found.is_some_and(|it| is_disposable(&it.seal.media_type)) { Need::STORE } else { Need::DELETE })
+    }
+
+    /// Nonsense in the place of a key would be a deletion. A node with keys can tell.
+    fn check_rewrap(&self, rewrap: &Rewrap) -> Result<(), Error> {
+        let Ok(keyring) = self.governance.parts.keys.to_read() else { return Ok(()) };
+        let is_same = match &rewrap.what {
+            Wrapped::Shared(it) => {
+                keyring.shared(&it.tenant, &it.study, &rewrap.after)?
+                    == keyring.shared(&it.tenant, &it.study, &rewrap.before)?
+            }
+            Wrapped::Key(instance) => {
+                let found = query::by_instance(self.governance.view()?.as_ref(), *instance)?;
+                let Some(mut found) = found.filter(|found| found.deleted.is_none()) else { return Ok(()) };
+                found.seal.encryption.key = rewrap.after.clone();
+                keyring.details(&found.seal).map(|_| true)?
+            }
+        };
+        if is_same { Ok(()) } else { Err(denied("that is no new encryption of the same")) }
+    }
+}

@@ -1,0 +1,395 @@
+//! Each request: who asks, whether they may, and the record of it.
+//!
+//! **Invariants.** A request that is not named here needs the role operator for the whole cluster. Shards carry no tenant: they are asked for
+//! by ids that only the catalog tells, so the record is made where it does.
+
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+
+use pacsvault_model::{
+    catalog::{
+        command::Attribute,
+        govern::{Accessed, Govern, access, keep, log},
+    },
+    ids::{Collection, Extent, Tenant, Uid},
+    origin::{Origin, Principal},
+    policy::{Asker, DOORS, Denial, Need, PURPOSES, Within, check_subject, step_up_s},
+    wire::{Invalid, v1},
+};
+use pacsvault_ports::{
+    BoxFuture,
+    env::timeout,
+    peer::{Class, Fault, Find, FindLevel, Reply, Request, Scope, Service},
+    trail::{Actor, Trail, current_actor},
+};
+
+use crate::{Error, Governance, denied};
+
+/// How long a refusal waits for a newer policy, and then for its record.
+const REFUSE_WITHIN: Duration = Duration::from_secs(1);
+/// Refusals recorded in a second. Who may do nothing must not fill the disks; the process's log has the others.
+const REFUSALS_MAX: u32 = 20;
+const STUDY: u32 = 0x0020_000d;
+
+/// The node as its peers and clients see it.
+pub struct Guard(pub Arc<Governance>);
+
+impl Service for Guard {
+    fn handle(&self, caller: Principal, request: Request) -> BoxFuture<'static, Result<Reply, Fault>> {
+        let need = match (&request, &caller) {
+            (Request::Raft(_) | Request::Heartbeat(_) | Request::ReadIndex, Principal::Node(_)) => Some(Need::STATUS),
+            (Request::PutShard(_), _) => Some(Need::STORE),
+            (Request::GetShard(_), caller) if self.0.is_in_touch() || matches!(caller, Principal::Node(_)) => {
+                Some(Need::READ)
+            }
+            _ => None,
+        };
+        let alone = Asker { principal: caller, door: None, person: None };
+        // Most requests: they take no detour.
+        if need.is_some_and(|need| self.0.policy().decide(&alone, need, Within::Anywhere).is_ok()) {
+            return self.0.parts.service.handle(alone.principal, request);
+        }
+        let (governance, actor) = (self.0.clone(), current_actor());
+        // What the node asks of others for this, it asks for itself.
+        Box::pin(Trail::current().acting(None).follow(async move {
+            governance.answer(alone.principal, actor, request).await.map_err(|Error(fault)| fault)
+        }))
+    }
+
+    fn before_upload(&self, caller: Principal, tenant: &Tenant) -> BoxFuture<'static, Result<(), Fault>> {
+        let asked = v1::AccessRequest { store_in: tenant.to_string(), needs_role: false };
+        let answer = self.handle(caller, Request::Access(Box::new(asked)));
+        Box::pin(async move { answer.await.err().filter(Fault::is_denial).map_or(Ok(()), Err) })
+    }
+}
+
+/// One request, and who makes it.
+pub(crate) struct Asking<'a> {
+    pub governance: &'a Governance,
+    /// Who is at the other end of the connection.
+    pub caller: Principal,
+    pub asker: Asker,
+    pub actor: Option<Arc<Actor>>,
+}
+
+impl Governance {
+    async fn answer(&self, caller: Principal, mut actor: Option<Arc<Actor>>, request: Request) -> Result<Reply, Error> {
+        match &request {
+            Request::Lookup(_)
+            | Request::List(_)
+            | Request::Locate(_)
+            | Request::Find(_)
+            | Request::Propose(_)
+            | Request::GetShard(_) => {
+                self.check_in_touch(&caller, actor.is_some(), &request).await?;
+            }
+            Request::Outdated(find) if find.newest > 0 => self.confirm().await?,
+            Request::Overview(_) | Request::Explain(_) | Request::Audit(_) => self.confirm().await?,
+            Request::PlaceHold(_) | Request::Emergency(_) | Request::Remains(_) => self.confirm().await?,
+            Request::Access(_) => {}
+            Request::Layout(_) | Request::PutShard(_) => actor = None,
+            _ => actor = actor.filter(|_| !matches!(caller, Principal::Node(_))),
+        }
+        let asker = self.identify(&caller, actor.as_deref()).await?;
+        Asking { governance: self, caller, asker, actor }.answer(request).await
+    }
+
+    fn is_in_touch(&self) -> bool {
+        self.is_confirmed_within(Duration::from_secs(self.policy().offline_s()))
+    }
+
+    /// Refuses when the policy here may be too old.
+    async fn check_in_touch(&self, caller: &Principal, has_actor: bool, request: &Request) -> Result<(), Fault> {
+        let offline_s = self.policy().offline_s();
+        let is_forwarded = !has_actor && matches!((caller, request), (Principal::Node(_), Request::Propose(_)));
+        if is_forwarded || self.is_in_touch() {
+            return Ok(());
+        }
+        self.confirm().await.map_err(|fault| {
+            let text = format!(
+                "this node has reached no leader within {offline_s} s, so it cannot know who is revoked: {fault}"
+            );
+            reworded(fault, Fault::new(Class::Retry, "PV-CUT-OFF", text))
+        })
+    }
+
+    async fn identify(&self, caller: &Principal, actor: Option<&Actor>) -> Result<Asker, Error> {
+        let mut asker = Asker { principal: caller.clone(), door: None, person: None };
+        // A certificate that is revoked speaks for nobody.
+        let Some(actor) = actor.filter(|_| self.policy().admit(&asker).is_ok()) else { return Ok(asker) };
+        if let (Principal::Node(_), Some(principal)) = (caller, &actor.principal) {
+            asker.principal = principal.clone();
+        }
+        for subject in [&actor.door, &actor.recipient].into_iter().filter(|subject| !subject.is_empty()) {
+            check_subject("pacsvault-for", subject, &DOORS)?;
+        }
+        if self.policy().is_revoked(&actor.recipient) {
+            return Err(denied(format!("{} is revoked", actor.recipient)));
+        }
+        if !actor.purpose.is_empty() && !PURPOSES.contains(&actor.purpose.as_str()) {
+            return Err(Invalid::new("pacsvault-purpose", format!("must be one of {}", PURPOSES.join(", "))).into());
+        }
+        asker.door = Some(actor.door.clone()).filter(|door| !door.is_empty());
+        if !actor.token.is_empty() {
+            if self.policy().message().oidc.is_none() {
+                self.confirm().await?;
+            }
+            let policy = self.policy();
+            let none = || {
+                Fault::new(Class::Reject, "PV-SIGN-IN", "the policy names no provider of tokens: `pacsvault logout`")
+            };
+            asker.person =
+                Some(self.parts.trust.verify(policy.message().oidc.as_ref().ok_or_else(none)?, &actor.token).await?);
+        }
+        Ok(asker)
+    }
+
+    fn may_record_refusal(&self) -> bool {
+        let (second, refusals) = (self.parts.env.now().0.as_secs(), &mut self.known().refusals);
+        *refusals = (second, if refusals.0 == second { refusals.1.saturating_add(1) } else { 1 });
+        refusals.1 <= REFUSALS_MAX
+    }
+}
+
+/// `told` for `cause`, but for the causes by which clients know that asking on is in vain.
+fn reworded(cause: Fault, told: Fault) -> Fault {
+    match cause.code {
+        "PV-NOT-MEMBER" | "PV-DENIED" => cause,
+        "PV-NO-LEADER" => Fault { code: cause.code, ..told },
+        _ => told,
+    }
+}
+
+impl Asking<'_> {
+    async fn answer(self, request: Request) -> Result<Reply, Error> {
+        let meant = if let Request::For { request, .. } = &request { request } else { &request };
+        let (need, within) = match meant {
+            Request::PutShard(_) => (Need::STORE, Within::Anywhere),
+            Request::GetShard(_) => (Need::READ, Within::Anywhere),
+            Request::Status | Request::Health | Request::WhatIf(_) | Request::DrainPlan(_) => {
+                (Need::STATUS, Within::Anywhere)
+            }
+            Request::Outdated(find) if find.newest == 0 => (Need::STATUS, Within::Anywhere),
+            _ => (Need::OPERATE, Within::Cluster),
+        };
+        match request {
+            Request::Lookup(_) | Request::List(_) | Request::Locate(_) | Request::Find(_) => {
+                return self.show(request).await;
+            }
+            Request::Propose(proposal) => return self.propose(proposal).await,
+            Request::Access(it) => return Ok(Reply::Access(Box::pin(self.access(*it)).await?.into())),
+            Request::Overview(it) => return Ok(Reply::Overview(Box::pin(self.overview(*it)).await?.into())),
+            Request::Explain(it) => return Ok(Reply::Explain(Box::pin(self.explain(*it)).await?.into())),
+            Request::Audit(it) => return Ok(Reply::Audit(Box::pin(self.audit(*it)).await?.into())),
+            Request::PlaceHold(it) => return Ok(Reply::PlaceHold(Box::pin(self.place_hold(*it)).await?.into())),
+            Request::Emergency(it) => return Ok(Reply::Emergency(Box::pin(self.emergency(*it)).await?.into())),
+            Request::Remains(it) => return Ok(Reply::Remains(Box::pin(self.remains(*it)).await?.into())),
+            Request::Layout(_) => self.require_admitted().await?,
+            _ => self.require_within(need, within, None).await?,
+        }
+        self.pass(request).await
+    }
+
+    pub async fn pass(&self, request: Request) -> Result<Reply, Error> {
+        Ok(self.governance.parts.service.handle(self.caller.clone(), request).await?)
+    }
+
+    pub fn origin(&self) -> Result<Origin, Fault> {
+        let (principal, on_behalf_of) =
+            (self.asker.principal.clone(), self.asker.behind().cloned().unwrap_or_default());
+        Ok(Origin { principal, on_behalf_of, ..self.governance.replica()?.origin() })
+    }
+
+    pub fn may(&self, need: Need, within: Within<'_>) -> bool {
+        self.governance.policy().decide(&self.asker, need, within).is_ok()
+    }
+
+    /// Refuses who is revoked.
+    pub async fn require_admitted(&self) -> Result<(), Error> {
+        match self.governance.policy().admit(&self.asker) {
+            Ok(()) => Ok(()),
+            Err(_) => self.require_within(Need::STATUS, Within::Anywhere, None).await,
+        }
+    }
+
+    /// Refuses unless the asker may do this to `about`; `None` is the cluster.
+    pub async fn require(&self, need: Need, about: Option<&Extent>) -> Result<(), Error> {
+        self.require_within(need, about.map_or(Within::Cluster, |about| Within::Tenant(&about.tenant)), about).await
+    }
+
+    pub async fn require_within(&self, need: Need, within: Within<'_>, about: Option<&Extent>) -> Result<(), Error> {
+        if self.may(need, within) { Ok(()) } else { Box::pin(self.refuse(need, within, about)).await }
+    }
+
+    /// A grant of the last moment may not be here yet.
+    pub async fn catch_up(&self) {
+        let _ = timeout(self.governance.parts.env.as_ref(), REFUSE_WITHIN, self.governance.confirm()).await;
+    }
+
+    async fn refuse(&self, need: Need, within: Within<'_>, about: Option<&Extent>) -> Result<(), Error> {
+        self.catch_up().await;
+        let policy = self.governance.policy();
+        let Err(denial) = policy.decide(&self.asker, need, within) else { return Ok(()) };
+        if self.governance.may_record_refusal() {
+            let refused = Accessed { refused: true, ..self.accessed(need.action, about.cloned()) };
+            let _ = timeout(self.governance.parts.env.as_ref(), REFUSE_WITHIN, self.record(refused)).await;
+        }
+        let roles = need.roles.join(" or ");
+        Err(match (denial, within) {
+            (Denial::Revoked(subject), _) => denied(format!("{subject} is revoked")),
+            (Denial::NoRole(subject), _) if need.roles == Need::STATUS.roles => {
+                denied(format!("{subject} has no role"))
+            }
+            (Denial::NoRole(subject), Within::Anywhere) => {
+                denied(format!("{subject} lacks the role {roles} in every tenant"))
+            }
+            (Denial::NoRole(subject), Within::Tenant(tenant)) => {
+                denied(format!("{subject} lacks the role {roles} in tenant {tenant}"))
+            }
+            (Denial::NoRole(subject), Within::Cluster) => {
+                denied(format!("{subject} lacks the role {roles} for the whole cluster"))
+            }
+            (Denial::StepUp, _) => {
+                let oidc = policy.message().oidc.clone().unwrap_or_default();
+                let acr = oidc.strong_acr.join(" ");
+                let text = format!(
+                    "this needs a person with a fresh strong factor: `pacsvault login --step-up` \
+                     (Bearer error=\"insufficient_user_authentication\"{}, max_age=\"{}\")",
+                    if acr.is_empty() { String::new() } else { format!(", acr_values=\"{acr}\"") },
+                    step_up_s(&oidc)
+                );
+                Fault::new(Class::Reject, "PV-STEP-UP", text).into()
+            }
+        })
+    }
+
+    pub fn accessed(&self, action: &str, extents: impl IntoIterator<Item = Extent>) -> Accessed {
+        let (purpose, recipient) =
+            self.actor.as_ref().map(|it| (it.purpose.clone(), it.recipient.clone())).unwrap_or_default();
+        Accessed {
+            action: action.to_owned(),
+            extents: extents.into_iter().collect(),
+            refused: false,
+            purpose,
+            recipient,
+        }
+    }
+
+    /// Returns when a committed record covers this access.
+    pub async fn record(&self, accessed: Accessed) -> Result<(), Error> {
+        let (governance, origin) = (self.governance, self.origin()?);
+        let layout = governance.replica()?.layout();
+        let is_upgrading = layout.is_some() && !governance.is_in_force();
+        if is_upgrading
+            || log::unrecorded(governance.view()?.as_ref(), &origin, &accessed, governance.now()?)?.is_empty()
+        {
+            return Ok(());
+        }
+        Box::pin(governance.propose(origin, vec![Govern::Record(accessed).into()])).await.map_err(|fault| {
+            let text = format!("nothing is shown that the audit log cannot record: {fault}");
+            reworded(fault, Fault::new(Class::Retry, "PV-NO-AUDIT", text)).into()
+        })
+    }
+
+    /// The studies that emergency access opens to the asker; none without it.
+    pub fn opened(&self, tenant: &Tenant) -> Result<BTreeSet<Uid>, Error> {
+        let (view, subject, mut studies) = (self.governance.view()?, self.asker.subject(), BTreeSet::new());
+        let all = access::emergencies(view.as_ref(), self.governance.now()?)?;
+        let own = all.iter().find(|one| one.tenant == tenant.as_str() && one.subject == subject);
+        let Some(own) = own.filter(|_| self.may(Need::EMERGENCY, Within::Tenant(tenant))) else { return Ok(studies) };
+        for (_, study) in keep::studies_of(view.as_ref(), tenant, &own.patient)? {
+            if keep::retention(view.as_ref(), &study)?.patients == [&own.patient[..]] {
+                studies.extend(study.study().cloned());
+            }
+        }
+        Ok(studies)
+    }
+
+    /// Answers a question about content.
+    async fn show(&self, mut request: Request) -> Result<Reply, Error> {
+        let is_export = self.actor.as_ref().is_some_and(|actor| !actor.recipient.is_empty());
+        let (action, about) = match &request {
+            Request::Lookup(lookup) => (if is_export { "export" } else { "read" }, Extent::of(&lookup.key)),
+            Request::List(list) => {
+                ("list", Extent { tenant: list.tenant.clone(), collection: collection_of(&list.scope) })
+            }
+            Request::Locate(locate) => ("list", Extent::all(&locate.tenant)),
+            Request::Find(find) => ("search", Extent::all(&find.tenant)),
+            _ => return Err(denied("that is no question about content")),
+        };
+        let mut accessed = self.accessed(action, []);
+        let mut only = None;
+        if !self.may(Need::READ, Within::Tenant(&about.tenant)) {
+            Box::pin(self.catch_up()).await;
+            let opened = self.opened(&about.tenant)?;
+            let is_open = match &mut request {
+                Request::Find(find) => narrow(find, &opened),
+                _ => about.study().is_some_and(|study| opened.contains(study)),
+            };
+            if is_open {
+                (accessed.purpose, only) = ("emergency".to_owned(), Some(opened));
+            } else {
+                self.require(Need::READ.to(action), Some(&about)).await?;
+            }
+        }
+        let mut reply = self.pass(request).await?;
+        if let (Reply::Find(page), Some(only)) = (&mut reply, only) {
+            page.rows.retain(|row| study_in(row).is_some_and(|study| only.contains(&study)));
+        }
+        accessed.extents = self.shown(&reply, about)?.into_iter().collect();
+        if !accessed.extents.is_empty() {
+            self.record(accessed).await?;
+        }
+        Ok(reply)
+    }
+
+    /// What an answer to a question about `about` tells of.
+    fn shown(&self, reply: &Reply, about: Extent) -> Result<BTreeSet<Extent>, Error> {
+        let tenant = about.tenant.clone();
+        Ok(match reply {
+            Reply::Lookup(found) if found.sealed.is_none() => BTreeSet::new(),
+            Reply::List(page) if page.collections.is_empty() => {
+                page.instances.iter().map(|it| Extent::of(&it.seal.key)).collect()
+            }
+            Reply::Locate(located) => located.found.iter().map(|it| Extent::of(&it.seal.key)).collect(),
+            Reply::Find(page) => {
+                let mut all = BTreeSet::from([about]);
+                for row in &page.rows {
+                    match study_in(row) {
+                        Some(study) => all.extend([Extent::of_study(&tenant, study)]),
+                        // A row of a patient: one study is enough for the report on them.
+                        None => all.extend(self.governance.study_of_patient(&tenant, row)?),
+                    }
+                }
+                all
+            }
+            _ => BTreeSet::from([about]),
+        })
+    }
+}
+
+fn collection_of(scope: &Scope) -> Option<Collection> {
+    match scope {
+        Scope::Study(study) | Scope::Series(study, _) => Some(Collection::Study(study.clone())),
+        Scope::Bucket { bucket, .. } => Some(Collection::Bucket(bucket.clone())),
+        Scope::Everything | Scope::Studies | Scope::Buckets => None,
+    }
+}
+
+fn study_in(row: &[Attribute]) -> Option<Uid> {
+    row.iter().find(|attribute| attribute.tag == STUDY)?.value.parse().ok()
+}
+
+/// Keeps a search within these studies; false when nothing is left of it.
+fn narrow(find: &mut Find, studies: &BTreeSet<Uid>) -> bool {
+    let named = |study: &&str| {
+        let mut keys = find.wanted.iter().filter(|key| key.tag == STUDY && !key.value.is_empty());
+        keys.all(|key| key.value.split('\\').any(|uid| uid == *study))
+    };
+    let left: Vec<&str> = studies.iter().map(Uid::as_str).filter(named).collect();
+    if left.is_empty() || find.level == FindLevel::Patient {
+        return false;
+    }
+    find.wanted.retain(|key| key.tag != STUDY);
+    find.wanted.push(Attribute { tag: STUDY, value: left.join("\\") });
+    true
+}

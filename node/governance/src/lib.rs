@@ -1,0 +1,189 @@
+//! Who may, who did, what must stay: the guard in front of a node's service.
+//!
+//! Every door ends here. Gateways, the command line, the console and a node's own coordinator only say whom they ask for
+//! ([`pacsvault_ports::trail::Actor`]). So all get the same answer, and leave the same records.
+//!
+//! **Invariants.**
+//! - Nothing about a tenant's content is answered before the audit log has a record of that.
+//! - Such a request is judged by a policy that a leader has confirmed within its `offline_s`.
+//! - What loosens protection enters the log only at the leader that has seen who asks. No node's word counts for it.
+//!
+//! `guard` decides about requests, `commands` about proposals. `answers` and `audit` serve `governance.proto`. `rules` gives studies
+//! their dates, and `upkeep` runs in the background. Left to the catalog: holds, dates, the trash and the second person.
+
+mod answers;
+mod audit;
+mod commands;
+mod guard;
+pub mod rules;
+mod upkeep;
+
+use std::{
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use pacsvault_consensus::Replica;
+use pacsvault_keys::Keys;
+use pacsvault_model::{
+    catalog::{
+        self, Command, View,
+        govern::{self, GOVERNANCE_VERSION},
+    },
+    ids::{Digest, NodeName, WallMillis},
+    origin::{Origin, Principal},
+    policy::{Person, Policy},
+    wire::{Invalid, Proposal, v1},
+};
+use pacsvault_ports::{
+    BoxFuture,
+    env::{SharedEnv, blocking},
+    peer::{Call, Class, Fault, Freshness, Peer, Service, accepted, answer_to},
+};
+
+pub use guard::Guard;
+
+/// What needs the world outside, or the node's own key.
+pub trait Trust: Send + Sync + 'static {
+    /// Whose token it is.
+    fn verify(&self, oidc: &v1::Oidc, token: &str) -> BoxFuture<'static, Result<Person, Fault>>;
+    /// The signed checkpoint of an audit log.
+    fn sign(&self, size: u64, root: Digest) -> String;
+}
+
+/// What it works with.
+pub struct Parts {
+    /// This node.
+    pub name: NodeName,
+    /// Clock and tasks.
+    pub env: SharedEnv,
+    /// Answers what is let through.
+    pub service: Arc<dyn Service>,
+    /// The replica, once the node is a member.
+    pub replica: Box<dyn Fn() -> Option<Arc<dyn Replica>> + Send + Sync>,
+    /// Reaches the holders of shards.
+    pub peer: Arc<dyn Peer>,
+    /// Without any, all works that names no patient.
+    pub keys: Arc<Keys>,
+    /// See the trait.
+    pub trust: Box<dyn Trust>,
+}
+
+/// One node's part. Serve [`Guard`], and spawn [`Governance::run`].
+pub struct Governance {
+    parts: Parts,
+    known: Mutex<Known>,
+}
+
+struct Known {
+    policy: Arc<Policy>,
+    /// The replica has all that was committed before this monotonic time.
+    confirmed: Option<Duration>,
+    /// A second of monotonic time, and the refusals that were recorded in it.
+    refusals: (u64, u32),
+}
+
+/// A [`Fault`], so that `?` makes one of what the catalog and messages say.
+struct Error(Fault);
+
+impl From<Fault> for Error {
+    fn from(fault: Fault) -> Self {
+        Self(fault)
+    }
+}
+
+impl From<catalog::Error> for Error {
+    fn from(error: catalog::Error) -> Self {
+        Self(Fault::new(Class::Bug, "PV-CATALOG", format!("the catalog of this node cannot be read: {error}")))
+    }
+}
+
+impl From<Invalid> for Error {
+    fn from(invalid: Invalid) -> Self {
+        Self(Fault::new(Class::Reject, "PV-INVALID", invalid.to_string()))
+    }
+}
+
+impl From<pacsvault_keys::Error> for Error {
+    fn from(error: pacsvault_keys::Error) -> Self {
+        Self(error.into())
+    }
+}
+
+fn denied(text: impl Into<String>) -> Error {
+    Error(Fault::new(Class::Reject, "PV-DENIED", text))
+}
+
+impl Governance {
+    /// Nothing runs yet.
+    pub fn new(parts: Parts) -> Arc<Self> {
+        let known = Known { policy: Arc::new(Policy::of_upgraded()), confirmed: None, refusals: (0, 0) };
+        Arc::new(Self { parts, known: Mutex::new(known) })
+    }
+
+    fn known(&self) -> MutexGuard<'_, Known> {
+        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn replica(&self) -> Result<Arc<dyn Replica>, Fault> {
+        (self.parts.replica)().ok_or_else(|| Fault::new(Class::Retry, "PV-NOT-MEMBER", "this node is no member yet"))
+    }
+
+    fn view(&self) -> Result<Arc<dyn View>, Fault> {
+        Ok(self.replica()?.view())
+    }
+
+    fn is_in_force(&self) -> bool {
+        (self.parts.replica)()
+            .and_then(|replica| replica.layout())
+            .is_some_and(|layout| layout.format >= GOVERNANCE_VERSION)
+    }
+
+    /// The policy as applied here. A catalog that cannot be read must not keep a node from telling so: then the last one counts.
+    fn policy(&self) -> Arc<Policy> {
+        let held = self.known().policy.clone();
+        let newer = || {
+            let view = (self.parts.replica)()?.view();
+            let is_other = govern::state(view.as_ref()).ok()?.policy_version != held.message().version;
+            is_other.then(|| govern::access::policy(view.as_ref()).ok().map(Arc::new))?
+        };
+        newer().inspect(|policy| self.known().policy = policy.clone()).unwrap_or(held)
+    }
+
+    /// The time by which rights end: the later of two clocks.
+    fn now(&self) -> Result<WallMillis, Fault> {
+        Ok(self.replica()?.catalog_time().max(self.parts.env.wall()))
+    }
+
+    /// Asks the service as this node itself.
+    async fn ask<C: Call>(&self, call: C) -> Result<C::Reply, Fault> {
+        answer_to::<C>(self.parts.service.handle(Principal::Node(self.parts.name.clone()), call.request()).await?, true)
+    }
+
+    async fn propose(&self, origin: Origin, commands: Vec<Command>) -> Result<(), Fault> {
+        accepted(&self.ask(Proposal::new(origin, commands)).await?)
+    }
+
+    /// Waits until the replica has all that is committed.
+    async fn confirm(&self) -> Result<(), Fault> {
+        let began = self.parts.env.now().0;
+        self.ask(Freshness::Linearizable).await?;
+        let mut known = self.known();
+        known.confirmed = known.confirmed.max(Some(began));
+        Ok(())
+    }
+
+    fn is_confirmed_within(&self, age_max: Duration) -> bool {
+        self.known().confirmed.is_some_and(|then| self.parts.env.now().0.saturating_sub(then) < age_max)
+    }
+
+    /// Reads many rows, away from the threads that serve sockets.
+    async fn scan<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(&dyn View) -> Result<T, Error> + Send + 'static,
+    ) -> Result<T, Error> {
+        let view = self.view()?;
+        let read = blocking(self.parts.env.as_ref(), move || read(view.as_ref())).await;
+        read.ok_or_else(|| Fault::new(Class::Retry, "PV-STOPPING", "the node is stopping"))?
+    }
+}
