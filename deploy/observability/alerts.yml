@@ -73,6 +73,15 @@ groups:
           action: Add volumes or nodes, or delete what is not needed.
           runbook_url: docs/runbooks/room-short.md
 
+      - alert: PacsvaultSecurity
+        expr: max by (job, code) (pacsvault_warning{code=~"PV-EMERGENCY-ACCESS|PV-DELETIONS-STOPPED"}) == 1
+        labels:
+          severity: page
+        annotations:
+          summary: "{{ $labels.job }}: {{ $labels.code }}."
+          action: Read in the audit log who it was.
+          runbook_url: docs/runbooks/security.md
+
   - name: pacsvault-ticket
     rules:
       - alert: PacsvaultNodeAway
@@ -96,7 +105,7 @@ groups:
           runbook_url: docs/runbooks/volume-not-up.md
 
       - alert: PacsvaultWarning
-        expr: pacsvault_warning{code!="PV-NO-VOLUMES"} == 1
+        expr: pacsvault_warning{code!~"PV-NO-VOLUMES|PV-EMERGENCY-ACCESS|PV-DELETIONS-STOPPED"} == 1
         for: 15m
         labels:
           severity: ticket

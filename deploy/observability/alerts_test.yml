@@ -179,3 +179,14 @@ tests:
         exp_samples:
           - {labels: 'ALERTS{alertname="PacsvaultLeaderChanges",alertstate="firing",severity="ticket",job="v"}', value: 1}
           - {labels: 'ALERTS{alertname="PacsvaultLogSlow",alertstate="firing",severity="ticket",job="v",site="a",node="a1"}', value: 1}
+
+  - name: emergency access is told at once
+    interval: 1m
+    input_series:
+      - {series: 'pacsvault_node_info{job="v",node="a1"}', values: 1x5}
+      - {series: 'pacsvault_warning{job="v",node="a1",code="PV-EMERGENCY-ACCESS"}', values: 0 1x4}
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 1m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="PacsvaultSecurity",alertstate="firing",severity="page",job="v",code="PV-EMERGENCY-ACCESS"}', value: 1}

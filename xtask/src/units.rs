@@ -9,7 +9,8 @@ use crate::tools;
 /// Highest exposure that `systemd-analyze security` may find, in tenths: from 0, nothing, to 100.
 const EXPOSURE_MAX: u32 = 25;
 /// Where the units have their programs, which are not on a machine that builds.
-const PROGRAMS: [&str; 2] = ["/usr/local/bin/pacsvault-node", "/usr/local/bin/pacsvault-gateway"];
+const PROGRAMS: [&str; 3] =
+    ["/usr/local/bin/pacsvault-node", "/usr/local/bin/pacsvault-gateway", "/usr/local/bin/pacsvault"];
 
 /// Checks each.
 pub fn run() -> anyhow::Result<()> {
