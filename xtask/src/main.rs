@@ -9,6 +9,7 @@ mod bugs;
 mod check;
 mod console;
 mod containers;
+mod controls;
 mod crash_points;
 mod dashboards;
 mod demo;

@@ -55,6 +55,8 @@ pub struct Tool(&'static str, &'static [&'static str]);
 pub const DCMTK: Tool = Tool("storescu", &["dcmtk"]);
 /// A PACS.
 pub const ORTHANC: Tool = Tool("Orthanc", &["orthanc"]);
+/// Receives the audit log.
+pub const RSYSLOG: Tool = Tool("rsyslogd", &["rsyslog", "rsyslog-gnutls"]);
 /// A browser.
 pub const CHROMIUM: Tool = Tool("chromium", &["chromium", "fonts-dejavu-core"]);
 

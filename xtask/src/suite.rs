@@ -18,7 +18,7 @@ use std::{
 use anyhow::{Context, bail};
 use serde_json::Value;
 
-use crate::tools;
+use crate::{controls, tools};
 
 /// Packages whose tests start real clusters. These take turns by two locks, so that more at once would only wait.
 const OF_CLUSTERS: [&str; 2] = ["pacsvault-tests", "pacsvault-chaos-live"];
@@ -54,6 +54,8 @@ pub struct Selection<'a> {
 #[derive(Default)]
 pub struct Ran {
     passed: u64,
+    /// Names of the tests that passed and left nothing out.
+    proven: BTreeSet<String>,
     /// Commands that repeat what failed.
     failed: Vec<String>,
     /// Tests that failed beside others, to be run again alone.
@@ -89,6 +91,9 @@ pub fn run(selection: &Selection<'_>) -> anyhow::Result<Ran> {
     }
     let ran = ran.into_inner().expect("no lane panicked");
     ran.tell(began.elapsed());
+    if selection.filter.is_none() {
+        controls::write(&ran.proven)?;
+    }
     if ran.failed.is_empty() {
         return Ok(ran);
     }
@@ -130,6 +135,7 @@ impl Program {
 
         let mut all = all.lock().expect("no lane panicked");
         all.passed += said.passed;
+        all.proven.extend(said.proven);
         all.crossed.extend(said.crossed);
         all.skipped.extend(said.skipped);
         if said.passed > 0 || !status.is_some_and(|status| status.success()) {
@@ -162,6 +168,7 @@ impl Program {
         let passed = status.is_some_and(|status| status.success()) && said.passed == 1;
         let mut all = all.lock().expect("no lane panicked");
         all.passed += said.passed;
+        all.proven.extend(said.proven);
         all.crossed.extend(said.crossed);
         if passed {
             all.unstable.push(self.again(test));
@@ -220,6 +227,7 @@ fn wait(command: &mut Command, limit: Duration) -> anyhow::Result<Option<ExitSta
 #[derive(Debug, PartialEq, Eq)]
 struct Said {
     passed: u64,
+    proven: Vec<String>,
     failed: Vec<String>,
     skipped: Vec<String>,
     crossed: Vec<String>,
@@ -237,7 +245,12 @@ impl Said {
         // What successful tests printed comes before this line; without it a test ended the whole program.
         let from =
             lines.iter().position(|line| *line == "failures:").unwrap_or(lines.len().saturating_sub(LINES_SHOWN));
+        let skips = |test: &str| {
+            text.split("\n---- ").any(|part| part.starts_with(&format!("{test} ")) && part.contains("SKIPPED "))
+        };
+        let proven = after("test ").filter_map(|rest| rest.strip_suffix(" ... ok")).filter(|test| !skips(test));
         Self {
+            proven: proven.filter_map(|test| test.rsplit("::").next()).map(str::to_owned).collect(),
             passed: after("test result: ").filter_map(count).sum(),
             failed: failed.map(str::to_owned).collect(),
             skipped: after("SKIPPED ").map(str::to_owned).collect(),
@@ -275,6 +288,7 @@ mod tests {
                     wrong\n\ntest result: FAILED. 2 passed; 1 failed; 0 ignored\n";
         let said = Said::parse(text);
         assert_eq!((said.passed, said.failed, said.crossed), (2, vec!["c".to_owned()], vec!["log.1".to_owned()]));
+        assert_eq!((said.proven, Said::parse("test a::b ... ok").proven), (vec![], vec!["b".to_owned()]));
         assert_eq!(said.skipped, ["small disks: not root"]);
         assert!(said.story.starts_with("failures:") && said.story.contains("wrong"));
     }

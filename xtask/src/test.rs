@@ -42,6 +42,7 @@ pub fn run(options: &TestOptions) -> anyhow::Result<()> {
     setup::run()?;
     setup::DCMTK.provide();
     setup::ORTHANC.provide();
+    setup::RSYSLOG.provide();
     let seed = options.seed.unwrap_or_else(|| if options.full { seed_of_now() } else { seed_of_commit() });
     eprintln!("property tests draw from seed {seed}; to repeat: cargo xtask test --seed {seed}");
     let mut environment = environment();
