@@ -17,6 +17,7 @@ use pacsvault_model::{
         govern::{Govern, log},
     },
     ids::{Extent, ObjectKey, VersionNumber},
+    layout::{Layout, NodeState},
     origin::{Origin, Principal, RequestId},
     policy::Policy,
     wire::{Proposal, v1},
@@ -55,12 +56,7 @@ async fn put(client: &Coordinator, number: u64, modality: &str) -> Option<Object
     header.attributes = vec![Attribute { tag: 0x0008_0060, value: modality.into() }];
     // Some simulated clients lose messages of their own.
     for _ in 0..5 {
-        if client
-            .put(header.clone(), key.to_string().into())
-            .await
-            .inspect_err(|fault| println!("{key}: {fault}"))
-            .is_ok()
-        {
+        if client.put(header.clone(), key.to_string().into()).await.is_ok() {
             return Some(key);
         }
     }
@@ -80,6 +76,10 @@ async fn play(sim: Sim, cluster: Arc<Cluster>) {
     let (faults, work) = (Nemesis::new(&cluster), Work::new(cluster.clone()));
     cluster.found().await.expect("a cluster");
     set_policy(&cluster, 0, Vec::new()).await;
+    let is_up = |layout: Arc<Layout>| layout.nodes.values().all(|node| node.state == NodeState::Up);
+    while !(0..cluster.count()).all(|at| cluster.replica(at).and_then(|it| it.layout()).is_some_and(is_up)) {
+        sim.wait(Duration::from_millis(200)).await;
+    }
     let clients = [0, 1].map(|site| Client::new(&work, site));
     let [curator, thief] = clients.each_ref().map(Client::coordinator);
     let (first, free) = (put(&curator, 0, "MG").await.expect("stored"), put(&curator, 1, "CT").await.expect("stored"));

@@ -135,10 +135,10 @@ mod tests {
 
     #[test]
     fn principals_read_back_as_they_are_shown() {
-        for text in ["node/a1", "gateway/main", "operator/alice"] {
+        for text in ["node/a1", "gateway/main", "operator/alice", "auditor/eve"] {
             assert_eq!(text.parse::<Principal>().expect("a principal").to_string(), text);
         }
-        for bad in ["a1", "auditor/eve", "node/", "node/A 1", ""] {
+        for bad in ["a1", "user/eve", "node/", "node/A 1", ""] {
             assert!(bad.parse::<Principal>().is_err(), "{bad:?}");
         }
     }

@@ -189,10 +189,11 @@ mod tests {
     }
 
     #[test]
-    fn nodes_may_all_and_auditors_nothing_yet() {
+    fn nodes_may_all_and_auditors_reach_no_content() {
         for (kind, ..) in ALLOWED {
             assert!(check(&identity(Role::Node), kind).is_ok(), "{kind:?}");
-            assert!(check(&identity(Role::Auditor), kind).is_err(), "{kind:?}");
+            let is_open = matches!(kind, Kind::Status | Kind::Governance);
+            assert_eq!(check(&identity(Role::Auditor), kind).is_ok(), is_open, "{kind:?}");
         }
     }
 

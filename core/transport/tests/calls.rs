@@ -294,7 +294,7 @@ async fn each_role_is_held_to_its_row() {
         (Role::Gateway, Request::Raft(Bytes::new())),
         (Role::Gateway, Request::TransferLeader(TransferLeader { to: NodeId(1) })),
         (Role::Operator, put_shard(Bytes::from_static(b"x"))),
-        (Role::Auditor, Request::Status),
+        (Role::Auditor, proposal(vec![Command::RetryQuarantined])),
     ];
     for (role, request) in refused {
         let peer = bench.pki.peer(role, "someone");
