@@ -132,8 +132,11 @@ async fn only_a_node_may_serve_and_credentials_are_replaced_while_running() {
 
     let server = server(&pki).await;
     let peer = pki.peer(Role::Auditor, "someone");
-    let is_denied =
-        async || peer.call(&server.target, Request::ReadIndex, PATIENCE).await.is_err_and(|fault| fault.is_denial());
+    let is_denied = async || {
+        peer.call(&server.target, Request::Raft(Vec::new().into()), PATIENCE)
+            .await
+            .is_err_and(|fault| fault.is_denial())
+    };
     assert!(is_denied().await);
     peer.reload(pki.credentials(Role::Node, "someone"));
     assert!(!is_denied().await);
