@@ -138,7 +138,7 @@ async fn suffices(work: &Arc<Work>, nemesis: &Nemesis, broken: &Broken, rng: &mu
             takes_writes(work, broken, site, rng).await;
         }
     }
-    reads(work, broken, *rng.pick(&sites)).await;
+    reads(work, &without_the_unled(&work.cluster, broken), *rng.pick(&sites)).await;
     grows_safer(work, broken).await;
     if let Some(term) = led {
         sim.wait(STAYS_FOR).await;
@@ -293,6 +293,17 @@ async fn standing_left(work: &Work, broken: &Broken) -> Option<Vec<Standing>> {
         sim.hit("part: promised by former copies, waits for repair");
         sim.wait(Duration::from_millis(500)).await;
     }
+}
+
+/// Whoever does not reach the leader cannot know who is revoked, and soon refuses its shards. For readers it is missing.
+fn without_the_unled(cluster: &Cluster, broken: &Broken) -> Broken {
+    let statuses = (0..cluster.count()).filter_map(|at| Some((at, cluster.replica(at)?.status())));
+    let leading = statuses.filter(|(_, status)| status.leader == Some(status.node));
+    let mut broken_more = broken.clone();
+    if let Some((leads, _)) = leading.max_by_key(|(_, status)| status.term) {
+        broken_more.missing.extend((0..cluster.count()).filter(|at| broken.still_cut(cluster, *at, leads)));
+    }
+    broken_more
 }
 
 /// Reads what can be asked for.
