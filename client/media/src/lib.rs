@@ -1,0 +1,1 @@
+//! Offline media: DICOM file-sets in BagIt bags.
