@@ -14,6 +14,8 @@ const FILES: [&str; 5] = [
 ];
 /// Messages that people edit as TOML.
 const EDITED: [&str; 5] = ["Policy", "Oidc", "Grant", "TenantPolicy", "RetentionRule"];
+/// Their fields that came after version 3 of commands.
+const LATER: &[&str] = &["TenantPolicy.trash_bytes_max"];
 
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo:rerun-if-changed=pacsvault");
@@ -29,6 +31,9 @@ fn main() -> Result<(), Box<dyn Error>> {
     let unless_empty = "#[serde(skip_serializing_if = \"Vec::is_empty\")]";
     let builder =
         builder.field_attribute("Policy.tenants", unless_empty).field_attribute("TenantPolicy.rules", unless_empty);
+    // The audit log tells a policy as JSON. While a field of a later version is unset, that must be what the earlier release writes.
+    let unless_unset = "#[serde(skip_serializing_if = \"Option::is_none\")]";
+    let builder = LATER.iter().fold(builder, |it, field| it.field_attribute(field, unless_unset));
     builder.build_client(services).build_server(services).compile_fds(descriptors)?;
     Ok(())
 }

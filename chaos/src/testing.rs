@@ -70,6 +70,7 @@ pub(crate) fn record(number: u8, version: u32, content: &[u8]) -> SealedInstance
         time: WallMillis(1),
         origin: origin(),
         deleted: None,
+        highest: None,
         moved: BTreeMap::new(),
         details: Some(Details { digest: Digest::of(content), document: None, attributes: Vec::new() }),
     }

@@ -1,28 +1,19 @@
 //! Holds, retention and revocations in simulated clusters, while nodes crash, links break and wall clocks leap.
 
+mod support;
+
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use pacsvault_chaos::{
-    checks::work::Work,
-    clients::Client,
-    cluster::Cluster,
-    exec::Sim,
-    faults::Nemesis,
-    scenario::{Fault, Scenario},
+    checks::work::Work, clients::Client, cluster::Cluster, exec::Sim, faults::Nemesis, scenario::Fault,
 };
 use pacsvault_coordinator::{Coordinator, GetQuery, PutHeader};
 use pacsvault_model::{
-    catalog::{
-        command::Attribute,
-        govern::{Govern, log},
-    },
+    catalog::{command::Attribute, govern::log},
     ids::{Extent, ObjectKey, VersionNumber},
-    layout::{Layout, NodeState},
-    origin::{Origin, Principal, RequestId},
     policy::Policy,
-    wire::{Proposal, v1},
+    wire::v1,
 };
-use pacsvault_ports::peer::{PeerExt, accepted};
 
 const SEEDS: u64 = 16;
 const FAULTS_FOR: Duration = Duration::from_secs(40);
@@ -31,23 +22,12 @@ const OFFLINE_S: u32 = 8;
 const YEAR_MILLIS: i64 = 366 * 86_400_000;
 
 /// Mammograms stay for a year. There is no trash: what gets past `apply` is swept.
-async fn set_policy(cluster: &Cluster, version: u64, revoked: Vec<String>) {
+fn policy(version: u64, revoked: Vec<String>) -> v1::Policy {
     let rule =
         v1::RetentionRule { name: "mg".into(), when: vec!["Modality=MG".into()], years: Some(1), ..Default::default() };
     let tenants =
         vec![v1::TenantPolicy { name: "main".into(), trash_s: Some(0), rules: vec![rule], ..Default::default() }];
-    let policy =
-        v1::Policy { version, revoked, tenants, offline_s: Some(OFFLINE_S), ..Policy::first().message().clone() };
-    let origin = Origin::new(Principal::Operator("operator".into()), RequestId::new(version));
-    let proposal = Proposal::new(origin, [Govern::SetPolicy(policy.try_into().expect("a sound policy")).into()]);
-    for at in (0..cluster.count()).cycle().take(3_000) {
-        let asked = cluster.operator().ask(&cluster.target(at), proposal.clone(), Duration::from_secs(1)).await;
-        if asked.is_ok_and(|outcomes| accepted(&outcomes).is_ok()) {
-            return;
-        }
-        cluster.sim.wait(Duration::from_millis(50)).await;
-    }
-    panic!("nobody takes the policy");
+    v1::Policy { version, revoked, tenants, offline_s: Some(OFFLINE_S), ..Policy::first().message().clone() }
 }
 
 async fn put(client: &Coordinator, number: u64, modality: &str) -> Option<ObjectKey> {
@@ -74,12 +54,7 @@ async fn deletes(client: &Coordinator, key: &ObjectKey) -> bool {
 
 async fn play(sim: Sim, cluster: Arc<Cluster>) {
     let (faults, work) = (Nemesis::new(&cluster), Work::new(cluster.clone()));
-    cluster.found().await.expect("a cluster");
-    set_policy(&cluster, 0, Vec::new()).await;
-    let is_up = |layout: Arc<Layout>| layout.nodes.values().all(|node| node.state == NodeState::Up);
-    while !(0..cluster.count()).all(|at| cluster.replica(at).and_then(|it| it.layout()).is_some_and(is_up)) {
-        sim.wait(Duration::from_millis(200)).await;
-    }
+    support::found(&cluster, policy(0, Vec::new())).await;
     let clients = [0, 1].map(|site| Client::new(&work, site));
     let [curator, thief] = clients.each_ref().map(Client::coordinator);
     let (first, free) = (put(&curator, 0, "MG").await.expect("stored"), put(&curator, 1, "CT").await.expect("stored"));
@@ -102,7 +77,7 @@ async fn play(sim: Sim, cluster: Arc<Cluster>) {
     };
     let revoking = async {
         sim.wait(FAULTS_FOR / 3).await;
-        set_policy(&cluster, 1, vec![clients[1].principal().to_string()]).await;
+        support::set_policy(&cluster, policy(1, vec![clients[1].principal().to_string()])).await;
         let everywhere = sim.now() + Duration::from_secs(u64::from(OFFLINE_S) + 1);
         assert!(put(&thief, 1 << 40, "CT").await.is_none(), "who is revoked has stored");
         while sim.now() < until.max(everywhere) {
@@ -132,22 +107,14 @@ async fn play(sim: Sim, cluster: Arc<Cluster>) {
 
 #[test]
 fn under_faults_what_is_kept_stays_reads_are_recorded_and_the_revoked_stay_out() {
-    for seed in 0..SEEDS * if std::env::var_os("PACSVAULT_FULL").is_some() { 16 } else { 1 } {
-        println!("seed {seed}");
-        let faults = [
-            Fault::Crash,
-            Fault::PowerLoss,
-            Fault::SitePowerLoss,
-            Fault::IsolateSite,
-            Fault::Bridge,
-            Fault::ClockJump,
-            Fault::ClockAstray,
-        ];
-        let sim = Sim::new(seed);
-        let cluster = Cluster::new(&sim, Scenario { faults: faults.into(), ..Scenario::draw(seed) });
-        sim.block_on(play(sim.clone(), cluster.clone()));
-        assert!(sim.panics().is_empty(), "{:?}", sim.panics());
-        cluster.end();
-        sim.end();
-    }
+    let faults = [
+        Fault::Crash,
+        Fault::PowerLoss,
+        Fault::SitePowerLoss,
+        Fault::IsolateSite,
+        Fault::Bridge,
+        Fault::ClockJump,
+        Fault::ClockAstray,
+    ];
+    support::each_seed(SEEDS, &faults, play);
 }

@@ -12,8 +12,8 @@ use futures::{StreamExt, TryStreamExt, stream};
 use pacsvault_coordinator::{Coordinator, Options, ReceiptSigner, ShardCheck};
 use pacsvault_keys::{Keys, holder::follow_keys};
 use pacsvault_model::{
-    catalog::SealedInstance,
-    ids::{LogIndex, ObjectKey, Tenant, Uid, VersionNumber},
+    catalog::{Rejection, SealedInstance, govern::HISTORY_VERSION},
+    ids::{LogIndex, ObjectKey, Tenant, Uid, VersionNumber, WallMillis},
     layout::Layout,
     limits::LIST_ROWS_MAX,
     receipt::Receipt,
@@ -22,7 +22,7 @@ use pacsvault_ports::{
     env::{SharedEnv, timeout},
     peer::{
         Call, Class, Fault, Find, FoundPage, Freshness, List, ListPage, Lookup, Peer, PeerExt, Request, Scope, Target,
-        answer_to,
+        answer_to, rejected,
     },
 };
 use pacsvault_runtime::TokioEnv;
@@ -89,6 +89,8 @@ pub struct Client {
     connection: Arc<Connection>,
     mode: Mode,
     pub(crate) content: Arc<dyn Content>,
+    /// The time as of which it reads; `None`: now.
+    as_of: Option<WallMillis>,
 }
 
 impl Client {
@@ -134,7 +136,24 @@ impl Client {
             Mode::Direct => Arc::new(Direct(coordinator)),
             Mode::ViaNode => Arc::new(ViaNode(connection.clone())),
         };
-        Ok(Self { connection, mode, content })
+        Ok(Self { connection, mode, content, as_of: None })
+    }
+
+    /// The same cluster as it was at this catalog time, for lookups, listings, searches and reads. They need the role curator.
+    ///
+    /// # Errors
+    /// `PV-UPGRADE-PENDING` while a node may answer with the present instead.
+    pub async fn as_of(&self, time: WallMillis) -> Result<Self, Fault> {
+        let present = self.layout().await?.format;
+        if present < HISTORY_VERSION {
+            return Err(rejected(&Rejection::UpgradePending { needed: HISTORY_VERSION, present }));
+        }
+        Ok(Self { as_of: Some(time), ..self.clone() })
+    }
+
+    /// `freshness`, unless this client reads the past.
+    pub(crate) fn fresh(&self, freshness: Freshness) -> Freshness {
+        self.as_of.map_or(freshness, Freshness::AsOf)
     }
 
     /// How content travels.
@@ -219,7 +238,7 @@ impl Client {
         version: Option<VersionNumber>,
         freshness: Freshness,
     ) -> Result<SealedInstance, Fault> {
-        self.content.lookup(Lookup { key: key.clone(), version, freshness }).await
+        self.content.lookup(Lookup { key: key.clone(), version, freshness: self.fresh(freshness) }).await
     }
 
     /// Deletes one version, or all that exist now. Returns the versions now marked.
@@ -230,13 +249,14 @@ impl Client {
         self.content.delete(key, version).await
     }
 
-    /// All versions that are still stored under the key of `newest`, oldest first, `newest` last.
+    /// All versions that are still stored under the key of `newest`, the current one: the others oldest first, `newest` last.
     pub async fn versions_of(&self, newest: &SealedInstance) -> Result<Vec<SealedInstance>, Fault> {
         let (key, freshness) = (&newest.key(), Freshness::AtLeast(newest.index));
         // Version numbers count from 1 and are never reused; those of deleted versions are holes.
-        let older = stream::iter(1..newest.version.0)
-            .map(|number| self.find(key, Some(VersionNumber(number)), freshness))
-            .buffered(LOOKUPS_AT_ONCE);
+        let older =
+            stream::iter((1..=newest.highest.unwrap_or(newest.version).0).filter(|number| *number != newest.version.0))
+                .map(|number| self.find(key, Some(VersionNumber(number)), freshness))
+                .buffered(LOOKUPS_AT_ONCE);
         let found = older.filter_map(|found| async move {
             match found {
                 Err(fault) if fault.class == Class::NotFound => None,
@@ -260,7 +280,7 @@ impl Client {
             scope,
             page_token,
             rows_max: LIST_ROWS_MAX,
-            freshness: Freshness::Linearizable,
+            freshness: self.fresh(Freshness::Linearizable),
         };
         self.content.list(list).await
     }
@@ -288,6 +308,7 @@ impl Client {
     /// # Errors
     /// `PV-NO-SEARCH` when no node keeps a search database.
     pub async fn search(&self, mut find: Find) -> Result<FoundPage, Fault> {
+        find.freshness = self.fresh(find.freshness);
         if find.freshness == Freshness::Linearizable {
             let newest = timeout(self.env().as_ref(), LEADER_WITHIN, self.coordinator().search(find.clone())).await;
             match newest {

@@ -13,7 +13,7 @@ use pacsvault_dicom::{
 };
 use pacsvault_model::{
     catalog::{SealedInstance, command::Attribute},
-    documents::{CORRECTION, MEANT_PATIENTS, correction_of},
+    documents::{CORRECTION, MEANT_PATIENTS, correction_of, is_correction},
     ids::{Tenant, Uid},
     limits::LIST_ROWS_MAX,
 };
@@ -55,7 +55,7 @@ impl Client {
     /// Nobody answers.
     pub async fn correction(&self, tenant: &Tenant, study: &Uid) -> Result<Option<SealedInstance>, Fault> {
         match self.lookup(&correction_of(tenant, study), None).await {
-            Ok(found) => Ok(Some(found)),
+            Ok(found) => Ok(Some(found).filter(is_correction)),
             Err(fault) if fault.class == Class::NotFound => Ok(None),
             Err(fault) => Err(fault),
         }
@@ -144,7 +144,10 @@ impl Client {
             let identity = with_identity(Vec::new(), &present);
             let is_it = |one: &SealedInstance| reason(one) == why && with_identity(Vec::new(), &said(one)) == identity;
             let Some(at) = known.iter().rposition(is_it) else { continue };
-            let before = known[..at].last().map(said).unwrap_or_default();
+            // What counted before the merge: the last one, unless an earlier one had been restored.
+            let earlier = known.iter().filter(|one| one.version < known[at].version);
+            let before = earlier.max_by_key(|one| (one.highest.unwrap_or(one.version), one.highest.is_some()));
+            let before = before.map(said).unwrap_or_default();
             self.correct(&study, with_identity(present, &before), &format!("taken back: {why}")).await?;
             returned.push(study);
         }
@@ -167,7 +170,7 @@ impl Client {
     }
 
     /// Studies of the patient with this ID, each with what it says.
-    async fn studies_of(&self, id: &str) -> Result<Vec<Vec<Attribute>>, Fault> {
+    pub async fn studies_of(&self, id: &str) -> Result<Vec<Vec<Attribute>>, Fault> {
         if id.trim().is_empty() || id.contains(['*', '?', '\\']) {
             return Err(Fault::new(Class::Reject, "PV-INVALID", format!("{id:?} is no patient's ID")));
         }
@@ -190,7 +193,8 @@ impl Client {
         };
         let mut found = Vec::new();
         loop {
-            let page = self.coordinator().search(find.clone()).await?;
+            let page =
+                self.coordinator().search(Find { freshness: self.fresh(find.freshness), ..find.clone() }).await?;
             found.extend(page.rows);
             find.page_token = page.next_page_token;
             if find.page_token.is_empty() {

@@ -68,9 +68,12 @@ impl Client {
 
     /// Proposes commands in order. After a refusal no further entry is proposed.
     pub async fn carry_out(&self, commands: &[Command]) -> Result<(), Fault> {
-        // Each but a deletion may concern thousands of versions: writes must come between them.
-        let runs =
-            commands.chunk_by(|one, next| matches!((one, next), (Command::Delete { .. }, Command::Delete { .. })));
+        // The others may concern thousands of versions each: writes must come between them.
+        let is_of_one_key = |command: &Command| match command {
+            Command::Govern(govern) => matches!(**govern, Govern::Revert(..)),
+            other => matches!(other, Command::Delete { .. }),
+        };
+        let runs = commands.chunk_by(|one, next| is_of_one_key(one) && is_of_one_key(next));
         for some in runs.flat_map(|run| run.chunks(COMMANDS_PER_ENTRY_MAX)) {
             accepted(&self.coordinator().propose(some.to_vec()).await?)?;
         }

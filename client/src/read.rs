@@ -27,7 +27,7 @@ impl Client {
     /// # Errors
     /// `NotFound`, or no node answers.
     pub async fn get(&self, query: GetQuery) -> Result<Reading, Fault> {
-        self.content.get(query).await
+        self.content.get(GetQuery { freshness: self.fresh(query.freshness), ..query }).await
     }
 }
 

@@ -34,7 +34,7 @@ pub fn read(file: &[u8]) -> Result<(SignedReceipt, Receipt), Error> {
 /// Believe nothing in the file.
 pub fn prove(file: &[u8], ca_pem: &str) -> Result<(Receipt, Identity), Error> {
     let (signed, receipt) = read(file)?;
-    let claim = Claim { cluster: receipt.cluster, coordinator: &receipt.coordinator, time: receipt.time };
+    let claim = Claim { cluster: receipt.cluster, coordinator: &receipt.coordinator, time: receipt.signed_at() };
     let identity = verify_receipt(&signed, ca_pem, claim)?;
     Ok((receipt, identity))
 }

@@ -118,7 +118,7 @@ impl Content for ViaNode {
         Box::pin(async move {
             let lookup = Lookup { key: query.key.clone(), version: query.version, freshness: query.freshness };
             let sealed = self.lookup(lookup).await?;
-            let reading = read(&self.0, sealed, query.offset_bytes, query.len_bytes).await;
+            let reading = read(&self.0, sealed, &query).await;
             reading.map_err(|fault| match (fault.class, query.version) {
                 // The version that was the newest is gone: that says nothing about others.
                 (Class::NotFound, None) => {
@@ -297,12 +297,9 @@ fn proven(connection: &Connection, signed: &[u8], host: &Target) -> Result<Recei
 }
 
 /// Begins a read of this version.
-async fn read(
-    connection: &Arc<Connection>,
-    sealed: SealedInstance,
-    offset: u64,
-    len: Option<u64>,
-) -> Result<Reading, Fault> {
+async fn read(connection: &Arc<Connection>, sealed: SealedInstance, query: &GetQuery) -> Result<Reading, Fault> {
+    let (offset, len, freshness) =
+        (query.offset_bytes, query.len_bytes, query.freshness.or(Freshness::AtLeast(sealed.index)));
     let size = sealed.seal.size_bytes;
     if offset > size {
         let text = format!("range begins at byte {offset}, but {} has {size} bytes", sealed.seal.key);
@@ -310,9 +307,10 @@ async fn read(
     }
     let left = len.unwrap_or(u64::MAX).min(size - offset);
     let hasher = (left == size).then(blake3::Hasher::new);
-    let pieces = get(connection, &sealed, offset, left).await?;
+    let pieces = get(connection, (&sealed, freshness), offset, left).await?;
     let (connection, shown) = (connection.clone(), sealed.clone());
-    let handed = Handed { connection, sealed, pieces, position: offset, left, falters: 0, hasher, over: false };
+    let handed =
+        Handed { connection, sealed, freshness, pieces, position: offset, left, falters: 0, hasher, over: false };
     let pieces = stream::unfold(handed, async |mut handed| Some((handed.next().await?, handed)));
     Ok(Reading::new(shown, pieces))
 }
@@ -329,6 +327,7 @@ struct Download {
 struct Handed {
     connection: Arc<Connection>,
     sealed: SealedInstance,
+    freshness: Freshness,
     pieces: Download,
     /// Where in the content the next piece begins.
     position: u64,
@@ -392,7 +391,7 @@ impl Handed {
         self.connection.note_host(&self.pieces.host, &fault);
         let env = &self.connection.env;
         env.sleep(backoff(self.falters, env.random())).await;
-        self.pieces = get(&self.connection, &self.sealed, self.position, self.left).await?;
+        self.pieces = get(&self.connection, (&self.sealed, self.freshness), self.position, self.left).await?;
         Ok(())
     }
 
@@ -403,13 +402,18 @@ impl Handed {
 }
 
 /// Begins to read `len` bytes from `offset`.
-async fn get(connection: &Connection, sealed: &SealedInstance, offset: u64, len: u64) -> Result<Download, Fault> {
+async fn get(
+    connection: &Connection,
+    (sealed, freshness): (&SealedInstance, Freshness),
+    offset: u64,
+    len: u64,
+) -> Result<Download, Fault> {
     let query = GetQuery {
         key: sealed.key(),
         version: Some(sealed.version),
         offset_bytes: offset,
         len_bytes: Some(len),
-        freshness: Freshness::AtLeast(sealed.index),
+        freshness,
     };
     let ask = |host: Target| {
         let query = query.clone();

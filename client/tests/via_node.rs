@@ -107,6 +107,7 @@ impl Script {
             time: wall_now(),
             origin: Origin::new(Principal::Gateway("main".to_owned()), RequestId::new(1)),
             deleted: None,
+            highest: None,
             moved: BTreeMap::new(),
             details: None,
         };

@@ -36,7 +36,10 @@ pub struct Orphan {
 }
 
 /// Looks through all volumes that the catalog counts.
-pub(crate) fn orphans(cluster: &Cluster, replica: &dyn Replica, layout: &Layout) -> Result<Vec<Orphan>, String> {
+///
+/// # Errors
+/// The catalog cannot be read.
+pub fn orphans(cluster: &Cluster, replica: &dyn Replica, layout: &Layout) -> Result<Vec<Orphan>, String> {
     let mut found = Vec::new();
     let view = replica.view();
     for (volume, store) in survivors(cluster).into_iter().filter(|(volume, _)| layout.counts(*volume)) {

@@ -14,7 +14,7 @@ use clap::{ArgAction, Args, Parser, Subcommand};
 use clap_complete::Shell;
 
 pub use self::{
-    content::{Correct, Find, Get, Head, Ls, Merge, Put, Receipt, Rm, Rows, Verify},
+    content::{AsOf, Correct, Find, Get, Head, Ls, Merge, Put, Receipt, Rm, Rows, Verify},
     healing::{Drain, Profile, Remove, Repair, Scrub, ScrubCommand, Status, Target, Undrain, WhatIf},
     keys::{Key, Provider},
     measure::{Bench, Load, Probe, Sample},
@@ -42,6 +42,7 @@ Examples:
   pacsvault ls                      the studies
   pacsvault find joh smi            studies of Smith^John
   pacsvault get --study 1.2.3 --out ./back
+  pacsvault restore --as-of 2h      what was deleted or replaced in the last two hours
   pacsvault verify 1.2.3            re-read and prove every shard of a study
   pacsvault what-if --site east     what would be if that were lost
   pacsvault drain east-1            what emptying that node would mean

@@ -92,7 +92,7 @@ fn order(text: &str) -> Result<(u32, bool), Failure> {
 /// Finds and prints.
 pub async fn run(context: &Context, args: args::Find) -> Result<(), Failure> {
     let (wanted, fuzzy) = wanted(&args.terms)?;
-    let client = context.connect()?;
+    let client = context.connect_as_of(args.when).await?;
     let level = match args.rows {
         Rows::Patients => FindLevel::Patient,
         Rows::Studies => FindLevel::Study,

@@ -51,7 +51,7 @@ const TAKEN: &str = "give each study a folder of its own (--out DIR), or move th
 
 /// Reads all that was asked for.
 pub async fn run(context: &Context, args: Get) -> Result<(), Failure> {
-    let client = context.connect()?;
+    let client = context.connect_as_of(args.when).await?;
     let found = match &args.object {
         Some(text) => match named(text, &client.config().tenant)? {
             Ok(key) if args.all_versions => vec![client.lookup(&key, None).await?],

@@ -37,7 +37,7 @@ pub async fn everything(client: &Client, scope: &Scope) -> Result<ListPage, Faul
 
 /// Older versions of an object whose content no newer one has, newest first.
 pub async fn other_contents(client: &Client, newest: &SealedInstance) -> Result<Vec<SealedInstance>, Fault> {
-    if newest.version == VersionNumber(1) {
+    if newest.highest.unwrap_or(newest.version) == VersionNumber(1) {
         return Ok(Vec::new());
     }
     let mut contents = BTreeSet::new();
@@ -52,7 +52,7 @@ fn attribute(sealed: &SealedInstance, tag: u32) -> &str {
 
 /// Lists studies and buckets, or what is in one of them.
 pub async fn ls(context: &Context, args: Ls) -> Result<(), Failure> {
-    let client = context.connect()?;
+    let client = context.connect_as_of(args.when).await?;
     match &args.place {
         Some(text) => {
             let scope = match (collection(text)?, args.series) {
@@ -185,7 +185,7 @@ fn instance_row(sealed: &SealedInstance, others: usize) -> Vec<String> {
 
 /// All that is known of one version.
 pub async fn head(context: &Context, args: Head) -> Result<(), Failure> {
-    let client = context.connect()?;
+    let client = context.connect_as_of(args.when).await?;
     let key = parse_key(&args.object, &client.config().tenant)?;
     if args.versions {
         let newest = client.lookup(&key, None).await?;

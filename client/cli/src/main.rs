@@ -98,7 +98,22 @@ impl Context {
         Ok(client)
     }
 
-    /// The same, for a command that shows all warnings by itself.
+    /// The cluster as it is, or as it was. Says so when something of that time may have been purged.
+    async fn connect_as_of(&self, when: args::AsOf) -> Result<Client, Failure> {
+        let client = self.connect()?;
+        let Some(time) = when.as_of else { return Ok(client) };
+        let past = client.as_of(time).await?;
+        // Who may not ask this hears so from the command itself.
+        if let Ok(overview) = client.overview().await
+            && wall_now().0.saturating_sub(time.0) / 1_000 > overview.trash_s
+        {
+            let window = output::span_text(overview.trash_s);
+            remark(format!("note: what is deleted stays for {window}; what was purged since is not shown"));
+        }
+        Ok(past)
+    }
+
+    /// [`Context::connect`] for a command that shows all warnings by itself.
     fn connect_quietly(&self) -> Result<Client, Failure> {
         let client = Client::connect(Config::try_from(self.settings()?)?)?;
         // One command is one request to whoever reads the nodes' logs.

@@ -595,6 +595,7 @@ mod tests {
             index: LogIndex(1),
             time: WallMillis(1),
             coordinator: String::new(),
+            signed: None,
         }
     }
 

@@ -95,7 +95,7 @@ fn verify_one(
             "PROVEN: {} {} of this cluster signed at {} that it stored\n{}",
             signer.role,
             signer.name,
-            time_text(receipt.time.0),
+            time_text(receipt.signed_at().0),
             words(&receipt)
         )
     });

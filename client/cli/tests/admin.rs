@@ -139,6 +139,7 @@ fn sealed() -> SealedInstance {
         time: WallMillis(1_700_000_000_000),
         origin: Origin::new(Principal::Gateway("main".to_owned()), RequestId::new(1)),
         deleted: None,
+        highest: None,
         moved: BTreeMap::new(),
         details: None,
     }

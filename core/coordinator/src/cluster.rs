@@ -265,7 +265,7 @@ impl Cluster {
 fn raised(freshness: Freshness, least: LogIndex) -> Freshness {
     match freshness {
         Freshness::AtLeast(index) => Freshness::AtLeast(index.max(least)),
-        Freshness::Linearizable => Freshness::Linearizable,
+        Freshness::Linearizable | Freshness::AsOf(_) => freshness,
     }
 }
 

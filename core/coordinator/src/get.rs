@@ -24,7 +24,7 @@ use pacsvault_model::{
 };
 use pacsvault_ports::{
     env::MonoTime,
-    peer::{Class, Fault},
+    peer::{Class, Fault, Freshness},
     trail::Trail,
 };
 
@@ -66,6 +66,8 @@ pub struct Download {
     /// The layout when `sealed` was looked up.
     layout: Option<LayoutVersion>,
     renewals: u32,
+    /// How `sealed` was looked up.
+    pub(crate) freshness: Freshness,
     /// Opens what comes. Without it everything is handed out as it is stored, and `range` counts those bytes.
     opener: Option<Opener>,
     range: Range<u64>,
@@ -113,6 +115,7 @@ impl Download {
             cluster,
             sealed,
             renewals: 0,
+            freshness: Freshness::Linearizable,
             opener,
             position: range.start,
             range,
@@ -227,7 +230,7 @@ impl Download {
             return Err(unread.fault);
         }
         self.renewals += 1;
-        match self.cluster.renewed(&self.sealed).await {
+        match self.cluster.renewed(&self.sealed, self.freshness).await {
             Ok(Some(sealed)) => {
                 pacsvault_model::sometimes!("recovery: reader found moved shards where they are now");
                 tracing::info!(instance = %sealed.seal.instance, "shards were moved; reading on from their new places");

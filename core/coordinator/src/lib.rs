@@ -299,7 +299,9 @@ impl Coordinator {
         let mut sealed = self.lookup(&query.key, query.version, query.freshness).await?;
         sealed.details = Some(self.details(&sealed)?);
         let key = self.keyring()?.open(&sealed.seal.key, &sealed.seal.encryption)?;
-        Download::new(self.cluster.clone(), sealed, key, query.offset_bytes, query.len_bytes)
+        let mut download = Download::new(self.cluster.clone(), sealed, key, query.offset_bytes, query.len_bytes)?;
+        download.freshness = query.freshness;
+        Ok(download)
     }
 
     /// Finds one sealed instance. `NotFound` when it is not stored or deleted. Writes of this coordinator to the key are
@@ -337,8 +339,8 @@ impl Coordinator {
         let versions = match version {
             Some(version) => vec![version],
             None => {
-                let newest = self.cluster.lookup(&key, None, Freshness::Linearizable).await?.version;
-                (1..=newest.0).map(VersionNumber).collect()
+                let current = self.cluster.lookup(&key, None, Freshness::Linearizable).await?;
+                (1..=current.highest.unwrap_or(current.version).0).map(VersionNumber).collect()
             }
         };
         let mut deleted = Vec::new();
@@ -472,7 +474,10 @@ impl Coordinator {
     }
 
     fn sign_as(&self, mut receipt: Receipt) -> Result<(Receipt, Vec<u8>), Fault> {
+        // Certificates begin days before they are made, so that a receipt of late needs no time of its own.
+        const DAY_MILLIS: u64 = 86_400_000;
         receipt.coordinator = self.signer.name();
+        receipt.signed = Some(self.cluster.env.wall()).filter(|now| now.0.saturating_sub(receipt.time.0) > DAY_MILLIS);
         let signed = self
             .signer
             .sign(&receipt.encode())

@@ -41,14 +41,19 @@ impl Cluster {
         })
     }
 
-    /// The record of `held` as it is now, and the layout to read it by; `None` if neither changed since.
+    /// The record of `held` as it is now, and the layout to read it by; `None` if neither changed since. What was `found` in the past is
+    /// looked for there.
     ///
     /// # Errors
     /// It cannot be found out, it was deleted, or there is other content in its place.
-    pub async fn renewed(self: &Arc<Self>, held: &SealedInstance) -> Result<Option<SealedInstance>, Fault> {
+    pub async fn renewed(
+        self: &Arc<Self>,
+        held: &SealedInstance,
+        found: Freshness,
+    ) -> Result<Option<SealedInstance>, Fault> {
         let before = self.layout_version();
         // What was moved away may be gone from its old place as soon as the log says so.
-        let now = self.lookup(&held.seal.key, Some(held.version), Freshness::Linearizable).await?;
+        let now = self.lookup(&held.seal.key, Some(held.version), found.or(Freshness::Linearizable)).await?;
         let same_content = now.seal.content_id == held.seal.content_id && now.seal.size_bytes == held.seal.size_bytes;
         if now.seal.instance != held.seal.instance && !same_content {
             let text = format!("{} version {} has other content than before", held.seal.key, held.version);

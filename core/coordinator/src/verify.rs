@@ -54,7 +54,9 @@ pub async fn verify(cluster: &Arc<Cluster>, sealed: &SealedInstance) -> Result<V
         if !checked.iter().any(|(_, outdated)| *outdated) {
             break;
         }
-        let Some(renewed) = cluster.renewed(&held).await? else { break };
+        let Some(renewed) = cluster.renewed(&held, pacsvault_ports::peer::Freshness::Linearizable).await? else {
+            break;
+        };
         let renewed = Arc::new(renewed);
         if renewed.seal.instance == held.seal.instance {
             // What lies where it lay keeps its finding, unless that is what was in doubt.

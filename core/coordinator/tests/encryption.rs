@@ -103,3 +103,13 @@ async fn a_rotation_encrypts_keys_anew_and_the_old_generation_is_not_needed_any_
     let old = read(&before, 1).await.expect_err("it has no such generation");
     assert!(old.code == "PV-NO-KEYS" && old.message.contains("newest keyring.toml"), "{old}");
 }
+
+/// The certificate that signs may be younger than the content.
+#[tokio::test]
+async fn a_receipt_of_old_content_says_when_it_was_signed() {
+    let world = World::new(4, 2);
+    let stored = world.coordinator(|_| {}).put(PutHeader::new(key(1), "application/dicom"), content(1)).await;
+    let receipt = stored.expect("is stored").receipt;
+    assert_eq!(receipt.time, WallMillis(1));
+    assert!(receipt.signed_at() >= receipt.instance.time());
+}

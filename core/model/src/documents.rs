@@ -1,5 +1,6 @@
 //! Documents of studies that the vault itself understands, told apart from those of people by their media types.
 
+use crate::catalog::SealedInstance;
 use crate::ids::{Leaf, ObjectKey, Tenant, Uid};
 
 /// What a gateway keeps of a series for viewers. It can be made anew from the images.
@@ -18,6 +19,11 @@ pub const MEANT_PATIENTS: u32 = 0x0010_1000;
 pub fn correction_of(tenant: &Tenant, study: &Uid) -> ObjectKey {
     let name = "correction".parse().expect("a sound name");
     ObjectKey::in_study(tenant.clone(), study.clone(), Leaf::Document(name))
+}
+
+/// Whether what lies under [`correction_of`] counts. Anything else there is a document like others, which a restore would not take back.
+pub fn is_correction(stored: &SealedInstance) -> bool {
+    stored.seal.media_type == CORRECTION
 }
 
 /// Whether content of this type is no record of anybody. Writers may delete it, and nothing keeps it.

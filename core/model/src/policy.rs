@@ -9,6 +9,7 @@ use std::collections::BTreeSet;
 
 use prost::Message;
 
+use crate::catalog::govern::{GOVERNANCE_VERSION, HISTORY_VERSION};
 use crate::ids::{NodeName, Tenant};
 use crate::origin::{ON_BEHALF_OF_BYTES_MAX, Principal};
 use crate::wire::{Invalid, Parsed, text, v1};
@@ -24,6 +25,8 @@ const CERTIFICATES: [&str; 3] = ["gateway", "operator", "auditor"];
 pub const DOORS: [&str; 3] = ["ae", "web", "console"];
 /// Stands for every name, and for all tenants with the cluster itself.
 pub const ALL: &str = "*";
+/// For so many seconds what was deleted can be restored, unless its tenant says otherwise.
+const TRASH_S: u32 = 30 * 86_400;
 /// Some 5,000 grants. More people are granted to by their groups.
 const BYTES_MAX: usize = 256 << 10;
 /// Longer than a life. A date cannot be taken back, so a slip must not make centuries.
@@ -45,6 +48,8 @@ impl Need {
     pub const STATUS: Self = Self::of("status", &ROLES);
     /// Is told where content lies, and its key.
     pub const READ: Self = Self::of("read", &["reader", "curator"]);
+    /// Is shown what was, also what was deleted since.
+    pub const READ_PAST: Self = Self::of("read", &["curator"]);
     /// Stores.
     pub const STORE: Self = Self::of("store", &["writer"]);
     /// Corrects, places holds, restores.
@@ -141,6 +146,8 @@ pub struct Settings<'a> {
     pub second_person: bool,
     /// How long what was deleted can be restored.
     pub trash_ms: u64,
+    /// Content bytes in the trash from which nothing is deleted; 0: no limit. `None`: a share of all room.
+    pub trash_bytes_max: Option<u64>,
     /// 0: no limit.
     pub deletions_per_hour_max: u64,
     /// How long studies stay.
@@ -193,6 +200,12 @@ impl Policy {
         Self(v1::Policy { version: self.0.version.saturating_add(1), ..self.0.clone() })
     }
 
+    /// The version of commands that is needed to read all that it says.
+    pub fn commands_version(&self) -> u32 {
+        let is_new = self.0.tenants.iter().any(|own| own.trash_bytes_max.is_some());
+        if is_new { HISTORY_VERSION } else { GOVERNANCE_VERSION }
+    }
+
     /// For how many seconds a node serves without having reached a leader.
     pub fn offline_s(&self) -> u64 {
         self.0.offline_s.unwrap_or(45).into()
@@ -200,11 +213,18 @@ impl Policy {
 
     /// What `tenant` wants.
     pub fn settings(&self, tenant: &str) -> Settings<'_> {
+        self.settings_in(HISTORY_VERSION, tenant)
+    }
+
+    /// The same with the defaults of this version of commands.
+    pub fn settings_in(&self, format: u32, tenant: &str) -> Settings<'_> {
+        let trash_s = if format < HISTORY_VERSION { 7 * 86_400 } else { TRASH_S };
         let own = self.0.tenants.iter().find(|own| own.name == tenant);
-        let (trash_s, deletions) = if self.0.version == 0 { (0, 0) } else { (7 * 86_400, 10_000) };
+        let (trash_s, deletions) = if self.0.version == 0 { (0, 0) } else { (trash_s, 10_000) };
         Settings {
             second_person: own.is_some_and(|own| own.second_person),
             trash_ms: u64::from(own.and_then(|own| own.trash_s).unwrap_or(trash_s)) * 1_000,
+            trash_bytes_max: own.and_then(|own| own.trash_bytes_max),
             deletions_per_hour_max: own.and_then(|own| own.deletions_per_hour_max).unwrap_or(deletions).into(),
             rules: own.map_or(&[], |own| &own.rules),
         }

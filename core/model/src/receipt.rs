@@ -66,6 +66,8 @@ pub struct Receipt {
     pub time: WallMillis,
     /// Subject of the signing certificate.
     pub coordinator: String,
+    /// When it was signed, if that was long after the seal: content outlives the certificates of its time.
+    pub signed: Option<WallMillis>,
 }
 
 impl Receipt {
@@ -93,12 +95,18 @@ impl Receipt {
             index: sealed.index,
             time: sealed.time,
             coordinator: seal.coordinator.clone(),
+            signed: None,
         }
     }
 
     /// The receipt of what holds now; see [`SealedInstance::now`].
     pub fn of_now(sealed: &SealedInstance, details: &Details, layout: &Layout) -> Self {
         Self::of(&sealed.clone().now(layout), details, layout)
+    }
+
+    /// The time at which its signer's certificate must have been valid.
+    pub fn signed_at(&self) -> WallMillis {
+        self.signed.unwrap_or(self.time)
     }
 
     /// The bytes to be signed.

@@ -3,12 +3,14 @@
 
 mod catalog_support;
 
-use catalog_support::{ALL, Replica, START, encryption, instance, key, origin, seal, spare, stage, upgrade, volume};
+use catalog_support::{
+    ALL, Replica, START, encryption, instance, key, origin, seal, spare, stage, upgrade, upgrade_to, volume,
+};
 use pacsvault_model::audit::{Tree, leaf_hash};
 use pacsvault_model::catalog::govern::{self, Accessed, Govern, access, approval, log, trash};
 use pacsvault_model::catalog::query::{by_instance, groups, lookup};
 use pacsvault_model::catalog::staged::{Settle, Verdict};
-use pacsvault_model::catalog::{Command, Outcome, Rejection, Relocate, Replace, Seal};
+use pacsvault_model::catalog::{COMMANDS_VERSION, Command, Outcome, Rejection, Relocate, Replace, Seal};
 use pacsvault_model::ids::{Extent, LogIndex, ShardIndex, StripeIndex, VersionNumber, WallMillis};
 use pacsvault_model::origin::Origin;
 use pacsvault_model::policy::Policy;
@@ -35,8 +37,13 @@ fn set(policy: v1::Policy) -> Govern {
 
 /// A cluster with two versions of [`KEY`].
 fn governed(tenant: v1::TenantPolicy) -> Replica {
+    governed_in(COMMANDS_VERSION, tenant)
+}
+
+/// The same with this version of commands in force.
+fn governed_in(version: u32, tenant: v1::TenantPolicy) -> Replica {
     let mut replica = Replica::with_cluster();
-    replica.apply(START, upgrade());
+    replica.apply(START, upgrade_to(version));
     done(&mut replica, set(policy(0, tenant)));
     replica.sealed(START, seal(KEY, "first", instance(START, 1)));
     replica.sealed(START, seal(KEY, "second", instance(START, 2)));
@@ -147,7 +154,7 @@ fn a_date_never_moves_nearer_and_ends_by_time_or_by_a_newer_study() {
 }
 
 #[test]
-fn what_is_deleted_is_kept_whole_for_a_week_and_a_burst_stops_both_steps() {
+fn what_is_deleted_is_kept_whole_for_a_month_and_a_burst_stops_both_steps() {
     let mut replica = governed(v1::TenantPolicy { deletions_per_hour_max: Some(3), ..Default::default() });
     let repaired = groups(&replica.state).unwrap();
     done(&mut replica, delete(2));
@@ -158,12 +165,12 @@ fn what_is_deleted_is_kept_whole_for_a_week_and_a_burst_stops_both_steps() {
     done(&mut replica, Command::Delete { key: key(KEY), version: None });
     replica.sealed(START, seal(KEY, "third", instance(START, 3)));
     assert!(matches!(replica.refused(START, delete(3)), Rejection::Stopped(_)));
-    tick(&mut replica, 8, 8);
+    tick(&mut replica, 31, 31);
     assert!(!may_be_swept(&replica, 1) && trash::stopped(&replica.state).unwrap().len() == 1);
     done(&mut replica, Govern::Resume(study().tenant));
-    tick(&mut replica, 14, 6);
+    tick(&mut replica, 60, 29);
     done(&mut replica, delete(3));
-    tick(&mut replica, 20, 6);
+    tick(&mut replica, 89, 29);
     assert_eq!([1, 2, 3].map(|number| may_be_swept(&replica, number)), [true, true, false]);
     assert_eq!(replica.machine.derived_remade(), 0);
 }
@@ -199,7 +206,14 @@ fn an_approval_is_another_persons_once_and_within_a_day() {
 
 #[test]
 fn custody_has_every_step_and_erasure_takes_all_keys_but_no_record() {
-    let mut replica = governed(v1::TenantPolicy::default());
+    // Replicas of two releases must write the same bytes for these commands.
+    assert_eq!(custody_and_erasure(3), "4982d6bab0656e3597d235ff1cfce2d32638d3e9f67cfa40b64abb500fffad4f");
+    custody_and_erasure(4);
+}
+
+/// Answers the digest of the state at the end.
+fn custody_and_erasure(version: u32) -> String {
+    let mut replica = governed_in(version, v1::TenantPolicy::default());
     replica.add_spare(1);
     let (staged, expected) = ("main/1.2/1.3/1.5", (0..6).map(volume).collect());
     done(&mut replica, stage(staged, instance(START, 4)));
@@ -247,11 +261,7 @@ fn custody_has_every_step_and_erasure_takes_all_keys_but_no_record() {
         tree.push(1, leaf_hash(line.as_bytes()), |_, _| ());
         assert_eq!(log::tree(&replica.state, tree.size()).unwrap().root(), tree.root());
     }
-    // Replicas of two releases must write the same bytes for these commands.
-    assert_eq!(
-        replica.machine.digest().to_string(),
-        "4982d6bab0656e3597d235ff1cfce2d32638d3e9f67cfa40b64abb500fffad4f"
-    );
+    replica.machine.digest().to_string()
 }
 
 #[test]

@@ -569,7 +569,7 @@ fn check_reads(replica: &Replica, model: &Model, rows_max: usize) {
         assert!(!versions.is_empty());
         let Some((_, version)) = model.newest(key) else { continue };
         let collection = key.collection();
-        let empty = CollectionRow { collection: collection.clone(), objects: 0, size_bytes: 0 };
+        let empty = CollectionRow { collection: collection.clone(), objects: 0, size_bytes: 0, changed: LogIndex(0) };
         let row = sums.entry(collection).or_insert(empty);
         row.objects += 1;
         row.size_bytes += version.seal.size_bytes;

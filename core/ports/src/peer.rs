@@ -66,6 +66,7 @@ pub fn rejected(rejection: &Rejection) -> Fault {
         Rejection::Impossible(_) => (Class::Reject, "PV-IMPOSSIBLE"),
         Rejection::Held(_) => (Class::Reject, "PV-HELD"),
         Rejection::Retained(_) => (Class::Reject, "PV-RETAINED"),
+        Rejection::TrashFull(_) => (Class::Reject, "PV-TRASH-FULL"),
         Rejection::Stopped(_) => (Class::Reject, "PV-DELETIONS-STOPPED"),
         Rejection::Unapproved(_) => (Class::Reject, "PV-APPROVAL"),
         Rejection::Revoked(_) => (Class::Reject, "PV-DENIED"),
@@ -129,6 +130,21 @@ pub enum Freshness {
     AtLeast(LogIndex),
     /// As of some moment after the call began.
     Linearizable,
+    /// As it was at this catalog time. It is as fresh as `Linearizable`.
+    AsOf(WallMillis),
+}
+
+impl Freshness {
+    /// The time, if the past is asked for.
+    pub fn as_of(self) -> Option<WallMillis> {
+        if let Self::AsOf(time) = self { Some(time) } else { None }
+    }
+
+    /// Itself if the past is asked for, else `present`: how to ask again for what was found with it.
+    #[must_use]
+    pub fn or(self, present: Self) -> Self {
+        self.as_of().map_or(present, Self::AsOf)
+    }
 }
 
 /// Find one sealed instance.
@@ -545,6 +561,8 @@ calls! {
         /// See `governance.proto`.
         Explain(Box<v1::ExplainRequest>) => Box<v1::ExplainReply>,
         /// See `governance.proto`.
+        Differences(Box<v1::DifferencesRequest>) => Box<v1::DifferencesReply>,
+        /// See `governance.proto`.
         Audit(Box<v1::AuditRequest>) => Box<v1::AuditReply>,
         /// See `governance.proto`.
         PlaceHold(Box<v1::PlaceHoldRequest>) => Box<v1::PlaceHoldReply>,
@@ -556,6 +574,16 @@ calls! {
 }
 
 impl Request {
+    /// The time, if it asks about the past.
+    pub fn as_of(&self) -> Option<WallMillis> {
+        match self {
+            Self::Lookup(Lookup { freshness, .. }) | Self::List(List { freshness, .. }) => freshness.as_of(),
+            Self::Locate(locate) => locate.freshness.as_of(),
+            Self::Find(find) => find.freshness.as_of(),
+            _ => None,
+        }
+    }
+
     /// True of what leaves everything as it is, whether or not it was carried out.
     pub fn only_reads(&self) -> bool {
         match self {
@@ -571,6 +599,7 @@ impl Request {
                     | Self::Access(_)
                     | Self::Overview(_)
                     | Self::Explain(_)
+                    | Self::Differences(_)
                     | Self::Audit(_)
                     | Self::Remains(_)
                     | Self::Status

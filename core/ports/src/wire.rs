@@ -23,6 +23,7 @@ impl From<Freshness> for v1::Freshness {
     fn from(freshness: Freshness) -> Self {
         let kind = match freshness {
             Freshness::AtLeast(index) => v1::freshness::Kind::MinLogIndex(index.0),
+            Freshness::AsOf(time) => v1::freshness::Kind::AsOfMillis(time.0),
             Freshness::Linearizable => v1::freshness::Kind::Linearizable(true),
         };
         Self { kind: Some(kind) }
@@ -36,6 +37,7 @@ impl TryFrom<Option<v1::Freshness>> for Freshness {
         match message.and_then(|message| message.kind) {
             None => Ok(Self::AtLeast(LogIndex(0))),
             Some(v1::freshness::Kind::MinLogIndex(index)) => Ok(Self::AtLeast(LogIndex(index))),
+            Some(v1::freshness::Kind::AsOfMillis(millis)) => Ok(Self::AsOf(WallMillis(millis))),
             Some(v1::freshness::Kind::Linearizable(true)) => Ok(Self::Linearizable),
             Some(v1::freshness::Kind::Linearizable(false)) => {
                 Err(Invalid::new("freshness.linearizable", "must be true when set; leave freshness unset otherwise"))

@@ -129,7 +129,7 @@ pub struct Claim<'a> {
     pub cluster: ClusterId,
     /// Name of the signer.
     pub coordinator: &'a str,
-    /// When it was sealed.
+    /// When it was signed.
     pub time: WallMillis,
 }
 

@@ -83,6 +83,7 @@ pub enum Method {
     Access,
     Overview,
     Explain,
+    Differences,
     Audit,
     PlaceHold,
     Emergency,
@@ -90,7 +91,7 @@ pub enum Method {
 }
 
 /// Path, method, kind for authorization, lane.
-const METHODS: [(&str, Method, Kind, Lane); 33] = [
+const METHODS: [(&str, Method, Kind, Lane); 34] = [
     ("/pacsvault.v1.Shards/PutShard", Method::PutShard, Kind::Shards, Lane::Bulk),
     ("/pacsvault.v1.Shards/GetShard", Method::GetShard, Kind::Shards, Lane::Bulk),
     ("/pacsvault.v1.Consensus/Raft", Method::Raft, Kind::Consensus, Lane::Consensus),
@@ -121,6 +122,7 @@ const METHODS: [(&str, Method, Kind, Lane); 33] = [
     ("/pacsvault.v1.Governance/Access", Method::Access, Kind::Governance, Lane::Control),
     ("/pacsvault.v1.Governance/Overview", Method::Overview, Kind::Governance, Lane::Control),
     ("/pacsvault.v1.Governance/Explain", Method::Explain, Kind::Governance, Lane::Control),
+    ("/pacsvault.v1.Governance/Differences", Method::Differences, Kind::Governance, Lane::Control),
     ("/pacsvault.v1.Governance/Audit", Method::Audit, Kind::Governance, Lane::Control),
     ("/pacsvault.v1.Governance/PlaceHold", Method::PlaceHold, Kind::Governance, Lane::Control),
     ("/pacsvault.v1.Governance/Emergency", Method::Emergency, Kind::Governance, Lane::Control),
@@ -215,6 +217,7 @@ pub fn encode_request(request: Request) -> Result<(Method, Payload), Fault> {
         Request::Access(it) => (Method::Access, Payload::of(it)),
         Request::Overview(it) => (Method::Overview, Payload::of(it)),
         Request::Explain(it) => (Method::Explain, Payload::of(it)),
+        Request::Differences(it) => (Method::Differences, Payload::of(it)),
         Request::Audit(it) => (Method::Audit, Payload::of(it)),
         Request::PlaceHold(it) => (Method::PlaceHold, Payload::of(it)),
         Request::Emergency(it) => (Method::Emergency, Payload::of(it)),
@@ -278,6 +281,7 @@ pub fn decode_request(method: Method, caller: &Principal, frames: Frames) -> Par
         Method::Access => Request::Access(read(frames)?),
         Method::Overview => Request::Overview(read(frames)?),
         Method::Explain => Request::Explain(read(frames)?),
+        Method::Differences => Request::Differences(read(frames)?),
         Method::Audit => Request::Audit(read(frames)?),
         Method::PlaceHold => Request::PlaceHold(read(frames)?),
         Method::Emergency => Request::Emergency(read(frames)?),
@@ -323,6 +327,7 @@ pub fn encode_reply(reply: &Reply) -> Result<Payload, Fault> {
         Reply::Access(it) => Payload::of(it),
         Reply::Overview(it) => Payload::of(it),
         Reply::Explain(it) => Payload::of(it),
+        Reply::Differences(it) => Payload::of(it),
         Reply::Audit(it) => Payload::of(it),
         Reply::PlaceHold(it) => Payload::of(it),
         Reply::Emergency(it) => Payload::of(it),
@@ -374,6 +379,7 @@ fn parse_reply(method: Method, frames: Frames) -> Parsed<Reply> {
         Method::Access => Reply::Access(read(frames)?),
         Method::Overview => Reply::Overview(read(frames)?),
         Method::Explain => Reply::Explain(read(frames)?),
+        Method::Differences => Reply::Differences(read(frames)?),
         Method::Audit => Reply::Audit(read(frames)?),
         Method::PlaceHold => Reply::PlaceHold(read(frames)?),
         Method::Emergency => Reply::Emergency(read(frames)?),

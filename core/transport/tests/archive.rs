@@ -120,6 +120,7 @@ impl Cluster {
                     time: WallMillis(1),
                     origin: Origin::new(Principal::Gateway("main".to_owned()), RequestId::new(1)),
                     deleted: None,
+                    highest: None,
                     moved: std::collections::BTreeMap::new(),
                     details: None,
                     contract: Contract::one(Failures { sites: 1, nodes: 0 }),

@@ -372,7 +372,7 @@ impl<R: AsyncRuntime> Inner<R> {
         let index = match freshness {
             Freshness::AtLeast(index) => index,
             // Asking again is harmless: a later index is only fresher.
-            Freshness::Linearizable => {
+            Freshness::Linearizable | Freshness::AsOf(_) => {
                 let attempt = || -> BoxFuture<'_, _> { Box::pin(self.attempt_index(deadline)) };
                 self.persist(deadline, |class| matches!(class, Class::Retry | Class::Unknown), attempt).await?
             }

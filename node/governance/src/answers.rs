@@ -7,17 +7,17 @@ use futures::future::join_all;
 use pacsvault_model::{
     catalog::{
         View,
-        govern::{Accessed, Govern, approval, keep, trash},
+        govern::{Accessed, Govern, approval, keep, past, trash},
         query,
     },
-    ids::{Extent, ShardIndex, StripeIndex, Tenant, VolumeId},
+    ids::{Extent, ShardIndex, StripeIndex, Tenant, VolumeId, WallMillis},
     layout::NodeState,
     limits::LIST_ROWS_MAX,
     policy::{Need, Policy, Within, check_label},
     shard::ShardId,
     wire::{Invalid, optional_text, text, v1},
 };
-use pacsvault_ports::peer::{Class, Fault, PeerExt, Scope, ShardProof, Target, VerifyShards};
+use pacsvault_ports::peer::{Class, Fault, PeerExt, Scope, ShardProof, Target, VerifyShards, rejected};
 
 use crate::{Error, denied, guard::Asking, rules};
 
@@ -58,12 +58,24 @@ impl Asking<'_> {
             policy.tenants.retain(|own| own.name == asked.tenant);
             (policy.grants, policy.revoked) = Default::default();
         }
+        let (layout, whole) = (self.governance.replica()?.layout(), self.governance.policy());
         let reply = self.governance.scan(move |view| {
+            let space = layout.map(|layout| trash::space_of(view, &layout, &whole, tenant.clone())).transpose()?;
+            let (trash_bytes, trash_bytes_max, trash_s) =
+                space.map_or((0, 0, 0), |it| (it.bytes, it.bytes_max, it.window_s));
             let mut requests = approval::requests(view)?;
             requests
                 .retain(|it| now.0 < it.until_millis && approval::tenant_of(it).map_or(sees_all, |own| own == tenant));
             let (holds, stopped) = (keep::holds_in(view, &tenant)?, trash::stopped(view)?.contains(&tenant));
-            Ok(v1::OverviewReply { policy: Some(policy), holds, requests, stopped })
+            Ok(v1::OverviewReply {
+                policy: Some(policy),
+                holds,
+                requests,
+                stopped,
+                trash_bytes,
+                trash_bytes_max,
+                trash_s,
+            })
         });
         reply.await
     }
@@ -109,6 +121,19 @@ impl Asking<'_> {
                 standings.push(standing);
             }
             Ok(v1::ExplainReply { standings, next_page_token: next })
+        });
+        reply.await
+    }
+
+    pub(crate) async fn differences(&self, asked: v1::DifferencesRequest) -> Result<v1::DifferencesReply, Error> {
+        let (extent, time) = (text::<Extent>("extent", &asked.extent)?, WallMillis(asked.as_of_millis));
+        self.require(Need::CURATE.to("explain"), Some(&extent)).await?;
+        self.record(self.accessed("explain", [extent.clone()])).await?;
+        self.governance.settled().await?;
+        let format = self.governance.replica()?.layout().map_or(0, |layout| layout.format);
+        let reply = self.governance.scan(move |view| match past::unknown(view, format, time)? {
+            Some(why) => Err(rejected(&why).into()),
+            None => Ok(past::differences(view, &extent, &asked.page_token, time)?),
         });
         reply.await
     }

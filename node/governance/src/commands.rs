@@ -36,7 +36,7 @@ fn source(command: &Command) -> Source {
     let Command::Govern(govern) = command else { return Source::Anybody };
     match **govern {
         Govern::Record(_) | Govern::Retain { .. } | Govern::Hold(..) | Govern::Emergency(..) => Source::Node,
-        Govern::Restore(_) | Govern::Decline(_) => Source::Anybody,
+        Govern::Restore(_) | Govern::Revert(..) | Govern::Decline(_) => Source::Anybody,
         Govern::SetPolicy(_)
         | Govern::Release(..)
         | Govern::Purge(_)
@@ -133,6 +133,7 @@ impl Asking<'_> {
                 Govern::Release(extent, _) => (Need::DELETE.to("release"), Some(extent.clone())),
                 Govern::Erase(extent) => (Need::DELETE.to("erase"), Some(extent.clone())),
                 Govern::Restore(extent) => (Need::CURATE.to("restore"), Some(extent.clone())),
+                Govern::Revert(key, _) => (Need::CURATE.to("restore"), Some(Extent::of(key))),
                 Govern::Purge(extent) => (Need::CONTROL.to("purge"), Some(extent.clone())),
                 Govern::Resume(tenant) => (Need::CONTROL.to("resume-deleting"), Some(Extent::all(tenant))),
                 Govern::Request(commands) => {

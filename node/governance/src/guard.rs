@@ -84,6 +84,7 @@ impl Governance {
             }
             Request::Outdated(find) if find.newest > 0 => self.confirm().await?,
             Request::Overview(_) | Request::Explain(_) | Request::Audit(_) => self.confirm().await?,
+            Request::Differences(_) => self.confirm().await?,
             Request::PlaceHold(_) | Request::Emergency(_) | Request::Remains(_) => self.confirm().await?,
             Request::Access(_) => {}
             Request::Layout(_) | Request::PutShard(_) => actor = None,
@@ -179,6 +180,7 @@ impl Asking<'_> {
             Request::Access(it) => return Ok(Reply::Access(Box::pin(self.access(*it)).await?.into())),
             Request::Overview(it) => return Ok(Reply::Overview(Box::pin(self.overview(*it)).await?.into())),
             Request::Explain(it) => return Ok(Reply::Explain(Box::pin(self.explain(*it)).await?.into())),
+            Request::Differences(it) => return Ok(Reply::Differences(Box::pin(self.differences(*it)).await?.into())),
             Request::Audit(it) => return Ok(Reply::Audit(Box::pin(self.audit(*it)).await?.into())),
             Request::PlaceHold(it) => return Ok(Reply::PlaceHold(Box::pin(self.place_hold(*it)).await?.into())),
             Request::Emergency(it) => return Ok(Reply::Emergency(Box::pin(self.emergency(*it)).await?.into())),
@@ -317,6 +319,9 @@ impl Asking<'_> {
             _ => return Err(denied("that is no question about content")),
         };
         let mut accessed = self.accessed(action, []);
+        if request.as_of().is_some() {
+            self.require(Need::READ_PAST.to(action), Some(&about)).await?;
+        }
         let mut only = None;
         if !self.may(Need::READ, Within::Tenant(&about.tenant)) {
             Box::pin(self.catch_up()).await;

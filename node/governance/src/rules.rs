@@ -21,7 +21,7 @@ use pacsvault_model::{
         govern::{keep, trash},
         query,
     },
-    documents::correction_of,
+    documents::{correction_of, is_correction},
     ids::{Extent, WallMillis},
     wire::{Invalid, Parsed, raw, v1},
 };
@@ -130,7 +130,9 @@ fn facts(view: &dyn View, keyring: &Keyring, extent: &Extent) -> Result<[Vec<Fac
         trash::ever_shared(view, extent)?.iter().map(|encrypted| open(encrypted)).collect::<Result<Vec<_>, _>>()?;
     // What corrections have said is no image's.
     ever.retain(|facts| !facts.is_empty() && meant(facts).is_none());
-    if let Some(correction) = query::lookup(view, &keyring.catalog_key(&correction_of(tenant, study)), None)? {
+    if let Some(correction) =
+        query::lookup(view, &keyring.catalog_key(&correction_of(tenant, study)), None)?.filter(is_correction)
+    {
         let right = lenient(keyring.details(&correction.seal).map(|details| details.attributes))?;
         now.iter_mut().chain(&mut ever).for_each(|facts| correct(facts, &right));
     }

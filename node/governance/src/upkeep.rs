@@ -136,8 +136,8 @@ impl Governance {
         }
     }
 
-    /// Applies the rules to what has changed lately in a tenant; false when something is left.
-    pub(crate) async fn catch_up(&self, tenant: &Tenant) -> Result<bool, Error> {
+    /// Waits until the replica shows all that was acknowledged.
+    pub(crate) async fn settled(&self) -> Result<(), Error> {
         let replica = self.replica()?;
         let upto = replica.wait(Freshness::Linearizable).await?;
         let mut applied = upto;
@@ -145,6 +145,13 @@ impl Governance {
         while replica.staged().values().any(|staged| staged.record.index <= upto) {
             applied = replica.wait(Freshness::AtLeast(LogIndex(applied.0 + 1))).await?;
         }
+        Ok(())
+    }
+
+    /// Applies the rules to what has changed lately in a tenant; false when something is left.
+    pub(crate) async fn catch_up(&self, tenant: &Tenant) -> Result<bool, Error> {
+        self.settled().await?;
+        let replica = self.replica()?;
         let (own, is_walked) = (tenant.clone(), govern::state(replica.view().as_ref())?.walk.is_none());
         let backlog = self.scan(move |view| Ok(keep::due(view, Some(&own), None, BACKLOG_MAX)?.len())).await?;
         let is_all = backlog < BACKLOG_MAX && self.apply_rules(Some(tenant)).await?;

@@ -112,6 +112,22 @@ impl Database {
         Ok(Self { path, key, writer, readers, is_whole: AtomicBool::new(whole) })
     }
 
+    /// A copy in `dir`, which is made, with the same key.
+    pub(crate) fn copy(&self, dir: &Path) -> Result<Self, String> {
+        let path = dir.join("studies.db");
+        let files = || {
+            // Only the writer changes the file and its journal.
+            let _writer = self.writer();
+            fs::create_dir_all(dir)?;
+            fs::copy(&self.path, &path)?;
+            let [from, to] = [&self.path, &path].map(|path| path.with_extension("db-wal"));
+            if from.exists() { fs::copy(from, to).map(drop) } else { Ok(()) }
+        };
+        files().map_err(|error| format!("cannot copy to {}: {error}", dir.display()))?;
+        let writer = Mutex::new(connect(&path, &self.key, false).map_err(|error| error.to_string())?);
+        Ok(Self { path, key: self.key.clone(), writer, readers: Mutex::default(), is_whole: AtomicBool::new(true) })
+    }
+
     fn writer(&self) -> MutexGuard<'_, Connection> {
         self.writer.lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -17,10 +17,11 @@ use pacsvault_model::{
     catalog::{
         View,
         command::Attribute,
-        query::{ChangedStudy, all_studies, changed_studies, lookup, remembered_digest, series_groups},
+        govern::past::lookup,
+        query::{ChangedStudy, SeriesGroup, all_studies, changed_studies, remembered_digest, series_groups},
     },
-    documents::correction_of,
-    ids::{Digest, LogIndex, Tenant, Uid},
+    documents::{correction_of, is_correction},
+    ids::{Digest, LogIndex, Tenant, Uid, WallMillis},
 };
 use pacsvault_ports::{env::blocking, peer::Freshness};
 use tokio::sync::oneshot;
@@ -32,7 +33,7 @@ use crate::{
 };
 
 /// Studies read and written at once.
-const STUDIES_AT_ONCE: usize = 512;
+pub(crate) const STUDIES_AT_ONCE: usize = 512;
 /// Threads that read the catalog for a new database. A study takes four times as long to read as to write.
 const FILLERS: usize = 3;
 /// Pause after something failed: it is tried again for as long as the node runs.
@@ -73,6 +74,7 @@ impl SearchDatabase {
         following: &mut Option<Following>,
         making: &mut Option<Making>,
     ) -> Result<(), String> {
+        self.forget_past();
         let Ok(keyring) = self.keys.to_read() else {
             self.env.sleep(LOOK_EVERY).await;
             return Ok(());
@@ -213,21 +215,40 @@ fn fill(database: &Database, view: &dyn View, keyring: &Keyring) -> Result<(), S
 }
 
 fn rows_of(view: &dyn View, keyring: &Keyring, studies: &[ChangedStudy]) -> Result<Vec<Changed>, String> {
-    studies.iter().map(|study| changed_rows(view, keyring, study)).collect()
+    let one = |changed: &ChangedStudy| {
+        let groups = series_groups(view, &changed.tenant, &changed.study).map_err(|error| error.to_string())?;
+        study_rows(view, keyring, changed, groups, None)
+    };
+    studies.iter().map(one).collect()
 }
 
-/// What counts in place of what the images of a study say.
-pub fn correction(view: &dyn View, keyring: &Keyring, tenant: &Tenant, study: &Uid) -> Result<Vec<Attribute>, String> {
+/// What counts in place of what the images of a study say, as of a time or of now.
+pub fn correction(
+    view: &dyn View,
+    keyring: &Keyring,
+    (tenant, study): (&Tenant, &Uid),
+    as_of: Option<WallMillis>,
+) -> Result<Vec<Attribute>, String> {
     let key = keyring.catalog_key(&correction_of(tenant, study));
-    let found = lookup(view, &key, None).map_err(|error| error.to_string())?;
-    let details = found.map(|found| keyring.details(&found.seal)).transpose().map_err(|error| error.to_string())?;
+    let found = lookup(view, &key, None, as_of).map_err(|error| error.to_string())?;
+    let details = found
+        .filter(is_correction)
+        .map(|found| keyring.details(&found.seal))
+        .transpose()
+        .map_err(|error| error.to_string())?;
     Ok(details.map(|details| details.attributes).unwrap_or_default())
 }
 
-fn changed_rows(view: &dyn View, keyring: &Keyring, changed: &ChangedStudy) -> Result<Changed, String> {
+/// The rows of a study with these instances.
+pub(crate) fn study_rows(
+    view: &dyn View,
+    keyring: &Keyring,
+    changed: &ChangedStudy,
+    groups: Vec<SeriesGroup>,
+    as_of: Option<WallMillis>,
+) -> Result<Changed, String> {
     let ChangedStudy { tenant, study, .. } = changed;
-    let groups = series_groups(view, tenant, study).map_err(|error| error.to_string())?;
-    let correction = correction(view, keyring, tenant, study)?;
+    let correction = correction(view, keyring, (tenant, study), as_of)?;
     let rows = rows(keyring, tenant, study, groups, &correction).unwrap_or_else(|error| {
         tracing::warn!(%study, %error, "a study does not open, and is not found by its attributes");
         Vec::new()

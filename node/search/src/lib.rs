@@ -8,21 +8,26 @@
 //! it can be made again from the catalog, so it is thrown away whenever it is in doubt. Its file is encrypted with a key that follows
 //! from the newest generation of the cluster's keys, and is made anew with the next one.
 //!
-//! `rows` makes rows of what instances say, `columns` says what is where, `database` is the file, `query` searches.
+//! `rows` makes rows of what instances say, `columns` says what is where, `database` is the file, `query` searches, `past` turns a copy back.
 
 mod columns;
 pub mod database;
 pub mod follow;
+mod past;
 pub mod query;
 pub mod rows;
 
-use std::{path::PathBuf, sync::Arc, time::Duration};
+use std::{
+    path::PathBuf,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
 
 use pacsvault_consensus::Replica;
 use pacsvault_dicom::{Level, Patient, correction::correct, searched};
 use pacsvault_keys::Keys;
 use pacsvault_model::{
-    catalog::{SealedInstance, command::Attribute, query as catalog},
+    catalog::{SealedInstance, command::Attribute, govern::past::list, query as catalog},
     ids::{LogIndex, Uid},
 };
 use pacsvault_ports::{
@@ -62,6 +67,8 @@ pub struct SearchDatabase {
     /// Somebody searches: the database is to have what the replica has.
     asked: Notify,
     replica: watch::Sender<Option<Arc<dyn Replica>>>,
+    /// The last database of the past, and when it was asked.
+    past: Mutex<Option<(Arc<past::Past>, Duration)>>,
 }
 
 impl SearchDatabase {
@@ -70,7 +77,7 @@ impl SearchDatabase {
         let (present, replica) = (watch::Sender::new(None), watch::Sender::new(None));
         let places = Arc::new(Semaphore::new(READERS));
         let asked = Notify::new();
-        Arc::new(Self { env, keys, dir, places, present, asked, replica })
+        Arc::new(Self { env, keys, dir, places, present, asked, replica, past: Mutex::default() })
     }
 
     /// The database, when it has entry `at_least`; and with what else the replica has by now, if that does not take long.
@@ -114,7 +121,7 @@ impl Search for Answers {
         let this = self.0.clone();
         Box::pin(async move {
             // Keys that were withdrawn withdraw names, too.
-            this.keys.to_read()?;
+            let keyring = this.keys.to_read()?;
             let database = this.ready(at_least).await?;
             let place = timeout(this.env.as_ref(), PATIENCE, this.places.clone().acquire_owned()).await;
             let busy =
@@ -126,6 +133,21 @@ impl Search for Answers {
             let work = move || {
                 let _place = place;
                 let searching = Searching { find: &find, keys: &keys, replica: replica.as_deref() };
+                let turn_back = |(time, replica): (_, &Arc<dyn Replica>)| {
+                    this.past(&database, (replica.view().as_ref(), &keyring), &find.tenant, time)
+                };
+                let past = find
+                    .freshness
+                    .as_of()
+                    .map(|time| Ok((time, replica.as_ref().ok_or("it is starting")?)).and_then(turn_back));
+                let past = past.transpose().map_err(|why| {
+                    Fault::new(
+                        Class::Retry,
+                        "PV-SEARCH-FAILED",
+                        format!("this node cannot search the past ({why}); ask another"),
+                    )
+                })?;
+                let database = past.as_ref().map_or(&*database, |past| &past.database);
                 database.read(|connection| searching.page(connection)).map_err(fault)
             };
             blocking(env.as_ref(), work).await.ok_or_else(stopping)?
@@ -155,7 +177,12 @@ impl Searching<'_> {
     fn page(&self, connection: &mut rusqlite::Connection) -> Result<FoundPage, Error> {
         let mut question = Question::read(self.find)?;
         let named = std::mem::take(&mut question.instances);
-        if !named.is_empty() {
+        // Only the present has an index of UIDs. In the past they are matched like other attributes of instances.
+        let is_past = self.find.freshness.as_of().is_some();
+        if is_past && !named.is_empty() && self.find.level != FindLevel::Instance {
+            return Err(Error::Question("in the past, SOPInstanceUID finds images only".to_owned()));
+        }
+        if !named.is_empty() && !is_past {
             let instances = self.located(&named)?;
             if self.find.level == FindLevel::Instance {
                 let (skip, ..) = self.place()?;
@@ -213,7 +240,11 @@ impl Searching<'_> {
         let keyring = self.keys.to_read().ok()?;
         let mut attributes = keyring.details(&sealed.seal).ok()?.attributes;
         let (view, key) = (self.replica.map(|replica| replica.view())?, &sealed.seal.key);
-        correct(&mut attributes, &follow::correction(view.as_ref(), &keyring, &key.tenant, key.study()?).ok()?);
+        let as_of = self.find.freshness.as_of();
+        correct(
+            &mut attributes,
+            &follow::correction(view.as_ref(), &keyring, (&key.tenant, key.study()?), as_of).ok()?,
+        );
         Some(attributes)
     }
 
@@ -259,7 +290,8 @@ impl Searching<'_> {
                         page.next_page_token = joined(skip, &after, &within);
                         return Ok(page);
                     }
-                    let listed = catalog::list(view.as_ref(), &self.find.tenant, &scope, &within, wanted);
+                    let listed =
+                        list(view.as_ref(), &self.find.tenant, &scope, (&within, wanted), self.find.freshness.as_of());
                     let listed = listed.map_err(unreadable)?;
                     for sealed in &listed.instances {
                         let Some(found) = self.described(sealed) else { continue };

@@ -19,11 +19,7 @@ use std::{
 
 use pacsvault_consensus::Replica;
 use pacsvault_model::{
-    catalog::{
-        Command, Outcome, Rejection,
-        command::JoinNode,
-        govern::{GOVERNANCE_VERSION, Govern},
-    },
+    catalog::{Command, Outcome, Rejection, command::JoinNode, govern::Govern},
     ids::{ClusterId, LayoutVersion, LogIndex, NodeId, Span, WallMillis},
     layout::{
         Profile,
@@ -338,8 +334,10 @@ impl Node {
         let origin = Origin { principal: caller, ..replica.origin() };
         let mut commands = vec![init, Command::JoinNode(self.introduction())];
         if let Some(policy) = self.first_policy.get() {
-            commands
-                .extend([Command::Activate { version: GOVERNANCE_VERSION }, Govern::SetPolicy(policy.clone()).into()]);
+            commands.extend([
+                Command::Activate { version: crate::FORMAT_VERSION },
+                Govern::SetPolicy(policy.clone()).into(),
+            ]);
         }
         let outcomes = replica.propose(Proposal::new(origin, commands)).await?;
         match outcomes.get(1) {

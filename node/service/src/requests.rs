@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use pacsvault_consensus::Replica;
 use pacsvault_model::{
-    catalog::{self, Command, Outcome, Rejection, View, query},
+    catalog::{self, Command, Outcome, Rejection, View, govern::past, query},
     health::report::Heartbeat,
     ids::{Digest, LogIndex, NodeId, NodeName, ObjectKey, Term, Uid, VolumeId},
     layout::NodeState,
@@ -18,7 +18,7 @@ use pacsvault_ports::{
     peer::{
         Accepted, Class, Fault, Find, FindOutdated, Found, Freshness, GetShard, InitCluster, JoinVia, Joined, List,
         Locate, Located, Lookup, NodeStatus, Principal, PutShard, Reply, Request, Scope, Service, ShardProof,
-        SnapshotRead, Target, TransferLeader, VerifyShards,
+        SnapshotRead, Target, TransferLeader, VerifyShards, rejected,
     },
 };
 use pacsvault_repair::{Upkeep, damage::proof};
@@ -276,10 +276,11 @@ impl Node {
         let concerns = |key: &ObjectKey| *key == lookup.key;
         let mut applied = settled(replica.as_ref(), lookup.freshness, concerns).await?;
         let find = || {
-            query::lookup(replica.view().as_ref(), &lookup.key, lookup.version).map_err(|error| catalog_fault(&error))
+            past::lookup(replica.view().as_ref(), &lookup.key, lookup.version, lookup.freshness.as_of())
+                .map_err(|error| catalog_fault(&error))
         };
         let mut found = find()?;
-        if found.is_none() && lookup.freshness != Freshness::Linearizable {
+        if found.is_none() && matches!(lookup.freshness, Freshness::AtLeast(_)) {
             // A replica that lags would deny what others have acknowledged: a miss is never answered from it alone.
             applied = settled(replica.as_ref(), Freshness::Linearizable, concerns).await?;
             found = find()?;
@@ -300,7 +301,9 @@ impl Node {
             Scope::Everything | Scope::Studies => true,
         };
         settled(replica.as_ref(), list.freshness, |key| key.tenant == list.tenant && in_scope(key)).await?;
-        let page = self.scan(move |view| query::list(view, &list.tenant, &list.scope, &list.page_token, list.rows_max));
+        let page = self.scan(move |view| {
+            past::list(view, &list.tenant, &list.scope, (&list.page_token, list.rows_max), list.freshness.as_of())
+        });
         Ok(Reply::List(Box::new(page.await?)))
     }
 
@@ -308,6 +311,13 @@ impl Node {
         let (replica, locate) = (self.member()?, Arc::new(locate));
         let wanted: BTreeSet<&Uid> = locate.instances.iter().collect();
         let mut freshness = locate.freshness;
+        if freshness.as_of().is_some() {
+            return Err(Fault::new(
+                Class::Reject,
+                "PV-INVALID",
+                "instances of the past are listed or searched, not located",
+            ));
+        }
         loop {
             settled(replica.as_ref(), freshness, |key| key.instance().is_some_and(|uid| wanted.contains(uid))).await?;
             let locate = locate.clone();
@@ -338,7 +348,7 @@ impl Node {
         };
         let (replica, search) = (self.member()?, self.search.get().ok_or_else(none)?);
         // Without a leader nothing is settled, and a site that is cut off must still find all else.
-        let is_led = find.freshness == Freshness::Linearizable || replica.status().leaderless.is_none();
+        let is_led = !matches!(find.freshness, Freshness::AtLeast(_)) || replica.status().leaderless.is_none();
         let applied = settled(replica.as_ref(), find.freshness, |key| is_led && key.tenant == find.tenant).await?;
         // What an entry has staged shows with a later one.
         let at_least = if find.freshness == Freshness::AtLeast(LogIndex(0)) { LogIndex(0) } else { applied };
@@ -415,10 +425,14 @@ fn located(view: &dyn View, locate: &Locate) -> Result<(Located, bool), catalog:
 
 /// Waits until the replica is so fresh.
 async fn wait(replica: &dyn Replica, freshness: Freshness) -> Result<LogIndex, Fault> {
-    if freshness == Freshness::Linearizable {
+    if !matches!(freshness, Freshness::AtLeast(_)) {
         check_led(replica)?;
     }
-    replica.wait(freshness).await
+    let applied = replica.wait(freshness).await?;
+    let Some(time) = freshness.as_of() else { return Ok(applied) };
+    let format = replica.layout().map_or(0, |layout| layout.format);
+    let unknown = past::unknown(replica.view().as_ref(), format, time).map_err(|error| catalog_fault(&error))?;
+    unknown.map_or(Ok(applied), |why| Err(rejected(&why)))
 }
 
 /// As [`wait`], and until each seal is settled that was staged by then for a key that `concerns` the asker: it may be acknowledged.
@@ -430,7 +444,7 @@ async fn settled(
     let mut applied = wait(replica, freshness).await?;
     let upto = match freshness {
         Freshness::AtLeast(index) => index,
-        Freshness::Linearizable => applied,
+        Freshness::Linearizable | Freshness::AsOf(_) => applied,
     };
     while replica.staged().iter().any(|(key, staged)| staged.record.index <= upto && concerns(key)) {
         pacsvault_model::sometimes!("recovery: staged seal waited for");

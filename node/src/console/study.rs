@@ -223,6 +223,7 @@ mod tests {
             time: WallMillis(0),
             origin: Origin::new(Principal::Gateway("main".to_owned()), RequestId::new(1)),
             deleted: None,
+            highest: None,
             moved: BTreeMap::new(),
             details: Some(Details {
                 digest: Digest([8; 32]),

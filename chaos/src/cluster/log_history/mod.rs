@@ -14,7 +14,7 @@ use std::{
 
 use pacsvault_consensus::log_store::commands_of;
 use pacsvault_model::{
-    catalog::{Command, SealedInstance},
+    catalog::{Command, SealedInstance, govern::Govern},
     ids::{InstanceId, LogIndex, ObjectKey, StripeIndex, Term, VersionNumber, VolumeId, WallMillis},
     layout::VolumeState,
     limits::WRITE_WINDOW_MILLIS,
@@ -29,6 +29,8 @@ use pacsvault_volume::format::{Body, RECORD_MAGIC, Record, Tombstone};
 enum Allows {
     /// Versions of a key.
     Delete(ObjectKey, Option<VersionNumber>),
+    /// Versions that an earlier entry has moved into the trash.
+    Purge,
     /// A former encoding; and copies of the one that takes its place, as [`Allows::Seal`].
     Replace(InstanceId, InstanceId),
     /// Copies of a sealed instance that lie elsewhere than its record says.
@@ -71,6 +73,7 @@ pub struct LogHistory(Mutex<Known>);
 fn allows(command: &Command) -> Option<Allows> {
     match command {
         Command::Delete { key, version } => Some(Allows::Delete(key.clone(), *version)),
+        Command::Govern(govern) if matches!(**govern, Govern::Tick(..) | Govern::Purge(_)) => Some(Allows::Purge),
         Command::Replace(replace) => Some(Allows::Replace(replace.replaces, replace.seal.instance)),
         Command::Stage(stage) => Some(Allows::Seal(stage.seal.instance)),
         Command::Seal(seal) => Some(Allows::Seal(seal.instance)),
@@ -78,6 +81,11 @@ fn allows(command: &Command) -> Option<Allows> {
         Command::Relocate(relocate) => Some(Allows::Relocate(relocate.instance, relocate.stripe)),
         _ => None,
     }
+}
+
+/// Whether it deletes this version.
+fn names(one: &Allows, sealed: &SealedInstance) -> bool {
+    matches!(one, Allows::Delete(key, version) if sealed.seal.key == *key && version.is_none_or(|only| only == sealed.version))
 }
 
 fn deleted_at(sealed: &SealedInstance) -> Option<LogIndex> {
@@ -191,9 +199,10 @@ impl LogHistory {
         let known = self.known();
         let list = known.entries.range((authority, Term(0))..=(authority, Term(u64::MAX)));
         let allowed = |one: &Allows| match (one, sealed) {
-            (Allows::Delete(key, version), Some(sealed)) => {
-                let named = sealed.seal.key == *key && version.is_none_or(|only| only == sealed.version);
-                named && deleted_at(sealed) == Some(authority)
+            (Allows::Delete(..), Some(sealed)) => names(one, sealed) && deleted_at(sealed) == Some(authority),
+            (Allows::Purge, Some(sealed)) => {
+                let mut earlier = known.entries.range(..(authority, Term(0))).flat_map(|(_, entry)| entry);
+                deleted_at(sealed) == Some(authority) && earlier.any(|one| names(one, sealed))
             }
             (Allows::Replace(old, _), Some(sealed)) if *old == shard.instance => deleted_at(sealed) == Some(authority),
             (Allows::Seal(instance) | Allows::Replace(_, instance), Some(sealed)) => {

@@ -3,9 +3,9 @@
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand, ValueEnum};
-use pacsvault_model::ids::{BucketName, ProfileName, Uid};
+use pacsvault_model::ids::{BucketName, ProfileName, Uid, WallMillis};
 
-use super::values::{Range, parse_range};
+use super::values::{Range, parse_past, parse_range};
 
 /// Content in.
 #[derive(Debug, Args)]
@@ -52,6 +52,15 @@ pub enum Rows {
     Images,
 }
 
+/// The present, or the past.
+#[derive(Debug, Clone, Copy, Args)]
+pub struct AsOf {
+    /// As it was at this time, with what was deleted or replaced since: '2026-05-03 14:00' (UTC), 2026-05-03T16:00:05+02:00, or 2h for
+    /// two hours ago
+    #[arg(long, value_name = "TIME", value_parser = parse_past)]
+    pub as_of: Option<WallMillis>,
+}
+
 /// Search.
 #[derive(Debug, Args)]
 pub struct Find {
@@ -70,6 +79,9 @@ pub struct Find {
     /// Only say how many there are
     #[arg(long)]
     pub count: bool,
+    /// When.
+    #[command(flatten)]
+    pub when: AsOf,
 }
 
 /// What counts of a study.
@@ -134,6 +146,9 @@ pub struct Get {
     /// Files at once
     #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u16).range(1..=256))]
     pub jobs: u16,
+    /// When.
+    #[command(flatten)]
+    pub when: AsOf,
 }
 
 /// Listing.
@@ -148,6 +163,9 @@ pub struct Ls {
     /// Every version that is still stored, oldest first, not only the newest
     #[arg(long, requires = "place")]
     pub versions: bool,
+    /// When.
+    #[command(flatten)]
+    pub when: AsOf,
 }
 
 /// One object.
@@ -162,6 +180,9 @@ pub struct Head {
     /// List every version that is still stored, oldest first
     #[arg(long, conflicts_with = "number")]
     pub versions: bool,
+    /// When.
+    #[command(flatten)]
+    pub when: AsOf,
 }
 
 /// One object, or a study.

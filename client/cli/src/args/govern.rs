@@ -3,9 +3,12 @@
 use std::{path::PathBuf, time::Duration};
 
 use clap::{Args, Subcommand};
-use pacsvault_model::{ids::Uid, policy::ROLES};
+use pacsvault_model::{
+    ids::{Uid, WallMillis},
+    policy::ROLES,
+};
 
-use super::values::parse_span;
+use super::values::{parse_past, parse_period, parse_size, parse_span};
 
 /// Who may, who did, what must stay.
 #[derive(Debug, Subcommand)]
@@ -58,6 +61,11 @@ pub enum Govern {
     /// What was deleted and can still be restored
     #[command(subcommand)]
     Trash(Trash),
+    /// Bring back what was deleted or replaced since a time; without --yes, show the plan
+    #[command(
+        after_help = "Examples:\n  pacsvault restore --study 1.2.840.1 --as-of '2026-05-03 14:00'\n  pacsvault restore --patient 4711 --as-of 2h --yes\n  pacsvault restore --tenant main --as-of 2026-05-03T14:00:05Z --yes\n\nWithout a study or a patient it is about the whole tenant. No byte is moved, and nothing is deleted: what is current now\nstays as another version. `pacsvault audit show` says when something happened; `pacsvault ls --as-of` shows that time."
+    )]
+    Restore(Restore),
     /// As the second person: list requests, read one, carry it out
     #[command(
         after_help = "Examples:\n  pacsvault approve\n  pacsvault approve 5be1c0de...          every object that it names\n  pacsvault approve 5be1c0de... --yes"
@@ -304,6 +312,32 @@ pub enum Retain {
     },
 }
 
+/// The way back.
+#[derive(Debug, Args)]
+pub struct Restore {
+    /// These
+    #[arg(value_name = "STUDY|@BUCKET", conflicts_with = "patient")]
+    pub names: Vec<String>,
+    /// This study
+    #[arg(long, value_name = "UID", conflicts_with = "patient")]
+    pub study: Vec<String>,
+    /// The studies of this patient, also deleted ones: ID, or ID@ISSUER
+    #[arg(long)]
+    pub patient: Option<String>,
+    /// Back to this time: '2026-05-03 14:00' (UTC), 2026-05-03T16:00:05+02:00, or 2h for two hours ago
+    #[arg(long, value_name = "TIME", value_parser = parse_past, required_unless_present = "number")]
+    pub as_of: Option<WallMillis>,
+    /// Of one object, named by its KEY: make this version the current one
+    #[arg(long = "version", value_name = "N", conflicts_with_all = ["as_of", "study", "patient", "delete_newer"])]
+    pub number: Option<u32>,
+    /// Also move what was not there at that time into the trash
+    #[arg(long)]
+    pub delete_newer: bool,
+    /// Yes, restore
+    #[arg(long)]
+    pub yes: bool,
+}
+
 /// Some studies or buckets.
 #[derive(Debug, Args)]
 #[group(required = true, multiple = false)]
@@ -378,6 +412,21 @@ pub enum Trash {
         #[command(flatten)]
         reach: Reach,
         /// Yes, purge
+        #[arg(long)]
+        yes: bool,
+    },
+    /// Say how long what is deleted can be restored, and how much of it; without --yes, show the change
+    #[command(
+        after_help = "Examples:\n  pacsvault trash limit --window 90d --yes\n  pacsvault trash limit --size 2TiB --yes\n\nA new window counts for what is deleted from now on. A full trash refuses deletions, and purges nothing early."
+    )]
+    Limit {
+        /// How long, such as 30d or 12h; 0: deleting is final at once [at first: 30d]
+        #[arg(long, value_parser = parse_period, required_unless_present = "size")]
+        window: Option<Duration>,
+        /// How much content, such as 500GiB [at first: a quarter of all room]
+        #[arg(long, value_parser = parse_size)]
+        size: Option<u64>,
+        /// Yes, change the policy
         #[arg(long)]
         yes: bool,
     },

@@ -4,8 +4,9 @@
 
 use std::time::Duration;
 
+use jiff::{Span, SpanRelativeTo, Timestamp, civil::DateTime, tz::TimeZone};
 use pacsvault_model::{
-    ids::{ProfileName, SiteName},
+    ids::{ProfileName, SiteName, WallMillis},
     layout::{Contract, Failures, Profile, profile::Code, profile::ReadPreference},
 };
 use pacsvault_security::Role;
@@ -31,7 +32,7 @@ pub(super) fn parse_range(text: &str) -> Result<Range, String> {
 }
 
 pub(super) fn parse_size(text: &str) -> Result<u64, String> {
-    let wrong = || format!("{text:?} must be a number of bytes, optionally with KiB, MiB or GiB");
+    let wrong = || format!("{text:?} must be a number of bytes, optionally with KiB, MiB, GiB or TiB");
     let lower = text.trim().to_ascii_lowercase();
     let end = lower.find(|c: char| !c.is_ascii_digit()).unwrap_or(lower.len());
     let (digits, unit) = lower.split_at(end);
@@ -40,6 +41,7 @@ pub(super) fn parse_size(text: &str) -> Result<u64, String> {
         "k" | "kib" => 1 << 10,
         "m" | "mib" => 1 << 20,
         "g" | "gib" => 1 << 30,
+        "t" | "tib" => 1 << 40,
         _ => return Err(wrong()),
     };
     let size = digits.parse::<u64>().ok().and_then(|number| number.checked_mul(scale)).ok_or_else(wrong)?;
@@ -63,6 +65,27 @@ pub(super) fn parse_span(text: &str) -> Result<Duration, String> {
     };
     let span = number.checked_mul(millis).map(Duration::from_millis).ok_or_else(wrong)?;
     if SPAN.contains(&span) { Ok(span) } else { Err(wrong()) }
+}
+
+/// A length of time, up to years: `90s`, `12h`, `30d`, `1d 12h`. A day has 24 hours.
+pub(super) fn parse_period(text: &str) -> Result<Duration, String> {
+    let wrong = || format!("{text:?} must be a length of time, such as 90s, 15m, 12h or 30d");
+    let span: Span = if text == "0" { Span::new() } else { text.parse().map_err(|_| wrong())? };
+    span.to_duration(SpanRelativeTo::days_are_24_hours()).ok().and_then(|span| span.try_into().ok()).ok_or_else(wrong)
+}
+
+/// A moment that is over: with its offset, without one in UTC, or as the time since then.
+pub(super) fn parse_past(text: &str) -> Result<WallMillis, String> {
+    let now = Timestamp::now();
+    let in_utc = || text.trim_end_matches(" UTC").parse::<DateTime>().ok()?.to_zoned(TimeZone::UTC).ok();
+    let ago = || now.checked_sub(parse_period(text.trim_end_matches(" ago")).ok()?).ok();
+    let moment = text.parse().ok().or_else(|| Some(in_utc()?.timestamp())).or_else(ago).ok_or_else(|| {
+        format!("{text:?} must be a time, such as '2026-05-03 14:00' (UTC), 2026-05-03T16:00:05+02:00, or 2h for two hours ago")
+    })?;
+    if moment > now {
+        return Err(format!("{moment} is yet to come: it is {now:.0} now, and a time without an offset is UTC"));
+    }
+    Ok(WallMillis(moment.as_millisecond().try_into().unwrap_or(0)))
 }
 
 pub(super) fn parse_role(text: &str) -> Result<Role, String> {

@@ -130,6 +130,15 @@ pub(super) async fn policy(context: &Context, command: args::Policy) -> Result<(
     replace(context, &client, (&old, new), yes).await
 }
 
+/// What a policy says of one tenant, to be changed.
+pub(super) fn tenant_in<'a>(policy: &'a mut v1::Policy, name: &str) -> &'a mut v1::TenantPolicy {
+    let at = policy.tenants.iter().position(|own| own.name == name).unwrap_or_else(|| {
+        policy.tenants.push(v1::TenantPolicy { name: name.to_owned(), ..v1::TenantPolicy::default() });
+        policy.tenants.len() - 1
+    });
+    &mut policy.tenants[at]
+}
+
 /// Tells what differs, and what new rules would keep. With `yes` it puts `new` in force.
 pub(super) async fn replace(
     context: &Context,

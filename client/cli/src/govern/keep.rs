@@ -72,10 +72,8 @@ pub(super) async fn retain(context: &Context, command: Retain) -> Result<(), Fai
     };
     let old = access::whole(&client).await?;
     let mut new = old.clone();
-    if rule.is_some() && new.tenants.iter().all(|own| own.name != tenant) {
-        new.tenants.push(v1::TenantPolicy { name: tenant.clone(), ..v1::TenantPolicy::default() });
-    }
-    if let Some(own) = new.tenants.iter_mut().find(|own| own.name == tenant) {
+    if rule.is_some() || new.tenants.iter().any(|own| own.name == tenant) {
+        let own = access::tenant_in(&mut new, &tenant);
         own.rules.retain(|known| known.name != name);
         own.rules.extend(rule);
     }

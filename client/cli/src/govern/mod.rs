@@ -7,6 +7,7 @@ mod audit;
 pub mod keep;
 pub mod login;
 pub mod remove;
+mod restore;
 mod syslog;
 
 use pacsvault_client::Client;
@@ -33,6 +34,7 @@ pub async fn run(context: &Context, command: Govern) -> Result<(), Failure> {
         Govern::Retain(command) => keep::retain(context, command).await,
         Govern::Hold(command) => keep::hold(context, command).await,
         Govern::Trash(command) => remove::trash(context, command).await,
+        Govern::Restore(args) => restore::run(context, args).await,
         Govern::Approve { digest, yes, decline } => {
             remove::approve(context, digest, (yes || decline).then_some(yes)).await
         }

@@ -14,12 +14,12 @@ use pacsvault_model::{
 use pacsvault_transport::fault::invalid;
 use serde_json::json;
 
-use super::{about, destroy, done, dry_run, extent, of_patient, reached, show, standings};
+use super::{about, access, destroy, done, dry_run, extent, of_patient, reached, show, standings};
 use crate::{
     Context,
     args::govern::{Reach, Trash},
     failure::Failure,
-    output::{counted, time_text},
+    output::{counted, size_text, span_text, time_text},
 };
 
 /// How long an erasure waits for volumes to sweep, and how often it looks.
@@ -33,13 +33,22 @@ pub async fn request_deletion(
     keys: &[ObjectKey],
     version: Option<VersionNumber>,
 ) -> Result<(), Failure> {
+    destroy(context, client, &deleting(client, keys, version).await?).await
+}
+
+/// Commands that delete one version of each key, or all that there are now.
+pub(super) async fn deleting(
+    client: &Client,
+    keys: &[ObjectKey],
+    version: Option<VersionNumber>,
+) -> Result<Vec<Command>, Failure> {
     let mut commands = Vec::new();
     for key in keys {
         let found = client.lookup(key, version).await?;
         let all = if version.is_some() { vec![found] } else { client.versions_of(&found).await? };
         commands.extend(all.into_iter().map(|one| Command::Delete { key: one.seal.key, version: Some(one.version) }));
     }
-    destroy(context, client, &commands).await
+    Ok(commands)
 }
 
 /// Commands that delete all that a study has now.
@@ -99,7 +108,32 @@ pub(super) async fn trash(context: &Context, command: Trash) -> Result<(), Failu
     let (client, out) = (context.connect()?, context.out);
     let versions = |all: &[v1::Standing]| counted(all.iter().map(|one| one.trashed).sum::<u64>(), "version");
     match command {
-        Trash::List => trashed(context, &client, None).await.map(drop),
+        Trash::List => {
+            trashed(context, &client, None).await?;
+            let v1::OverviewReply { trash_bytes, trash_bytes_max, trash_s: window_s, .. } = client.overview().await?;
+            let value = json!({"summary": {"bytes": trash_bytes, "bytes_max": trash_bytes_max, "window_s": window_s}});
+            let bound = if trash_bytes_max == 0 {
+                "no bound".to_owned()
+            } else {
+                format!("at most {}", size_text(trash_bytes_max))
+            };
+            out.either(&value, || {
+                format!(
+                    "\n{} in the trash ({bound}); what is deleted stays for {}",
+                    size_text(trash_bytes),
+                    span_text(window_s)
+                )
+            });
+            Ok(())
+        }
+        Trash::Limit { window, size, yes } => {
+            let old = access::whole(&client).await?;
+            let mut new = old.clone();
+            let own = access::tenant_in(&mut new, client.config().tenant.as_str());
+            own.trash_s = window.map(|window| u32::try_from(window.as_secs()).unwrap_or(u32::MAX)).or(own.trash_s);
+            own.trash_bytes_max = size.or(own.trash_bytes_max);
+            access::replace(context, &client, (&old, new), yes).await
+        }
         Trash::Restore { reach, yes } => {
             let all = trashed(context, &client, Some(reach)).await?;
             if !yes {

@@ -171,6 +171,7 @@ impl World {
             time: WallMillis(1),
             origin: Origin::new(Principal::Gateway("main".to_owned()), RequestId::new(1)),
             deleted: None,
+            highest: None,
             moved: std::collections::BTreeMap::new(),
             details: None,
             contract: Contract::one(Failures { sites: 1, nodes: 0 }),
@@ -239,7 +240,7 @@ impl World {
                 (Freshness::Linearizable, _) if kept.cut_off.contains_key(&node) => true,
                 (_, None) => false,
                 (Freshness::AtLeast(index), Some(applied)) => applied < index,
-                (Freshness::Linearizable, Some(_)) => true,
+                (Freshness::Linearizable | Freshness::AsOf(_), Some(_)) => true,
             };
             behind || kept.silent.contains(&node)
         };

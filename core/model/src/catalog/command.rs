@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use super::govern::{GOVERNANCE_VERSION, Govern};
+use super::govern::Govern;
 use super::lease::Lease;
 use super::staged::{STAGING_VERSION, Settle, Stage};
 use crate::encryption::{Details, Encryption, Salt};
@@ -17,7 +17,7 @@ use crate::origin::Origin;
 use crate::shard::ShardId;
 
 /// The newest version of commands and formats that this build understands; [`Command::version`] is never above it.
-pub const COMMANDS_VERSION: u32 = 3;
+pub const COMMANDS_VERSION: u32 = 4;
 
 /// A change to the catalog.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -179,7 +179,7 @@ impl Command {
             | Self::EndLease(_)
             | Self::Rewrap(_) => 1,
             Self::Stage(_) | Self::Settle(_) => STAGING_VERSION,
-            Self::Govern(_) => GOVERNANCE_VERSION,
+            Self::Govern(govern) => govern.version(),
         }
     }
 }
@@ -361,6 +361,8 @@ pub struct SealedInstance {
     pub seal: Seal,
     /// Version given to it.
     pub version: VersionNumber,
+    /// Of a current version that was restored: versions up to this number may be stored beside it.
+    pub highest: Option<VersionNumber>,
     /// Failure sets that it survived when sealed, strongest first.
     pub survives: Vec<Failures>,
     /// True when that is less than `contract`.
@@ -489,6 +491,11 @@ pub enum Rejection {
         "tenant {0} has deleted too much within an hour; nothing more goes before an operator says `pacsvault trash resume --tenant {0}`"
     )]
     Stopped(String),
+    /// The trash of this tenant is at its bound.
+    #[error(
+        "the trash of tenant {0} is at its bound, so nothing more is deleted: see `pacsvault trash list --tenant {0}`"
+    )]
+    TrashFull(String),
     /// It needs a second person.
     #[error("{0}")]
     Unapproved(String),

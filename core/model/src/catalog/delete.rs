@@ -6,7 +6,7 @@
 
 use super::Error;
 use super::command::{Outcome, Rejection};
-use super::govern::trash::is_trashed;
+use super::govern::{past::precedence, trash::is_trashed};
 use super::keys;
 use super::machine::{At, Machine, Stop};
 use super::query::read_object;
@@ -40,23 +40,20 @@ impl Machine {
             let version = version.unwrap_or_default();
             return Err(Rejection::NotFound(format!("version {version} of {key}")).into());
         }
-        // Live versions in ascending order: the newest live one is in the object record, older ones beside it.
+        // Live versions: those beside the object record in ascending order, then the current one.
         let mut live = older_live(overlay, &name)?;
-        let newest = object.live.clone();
-        live.extend(object.live);
+        live.extend(object.live.clone());
         let (doomed, kept): (Vec<_>, Vec<_>) = live.into_iter().partition(|record| wanted(record.version));
         if doomed.is_empty() {
             return Ok(Outcome::Deleted { versions: Vec::new(), index: at.index });
         }
         let versions = doomed.iter().map(|record| VersionNumber(record.version)).collect();
         self.discard(overlay, at, key, doomed)?;
-        let newest_live = kept.into_iter().next_back();
-        if let Some(record) = &newest_live {
+        let current = successor(&object, kept);
+        if let Some(record) = &current {
             overlay.delete(keys::version(&name, VersionNumber(record.version)));
         }
-        let row = v1::ObjectRecord { newest: object.newest, live: newest_live };
-        overlay.put(keys::object(&name), frame(&row));
-        self.newest_changed(overlay, key, newest.as_ref(), row.live.as_ref())?;
+        self.set_current(overlay, at, key, &object, current)?;
         Ok(Outcome::Deleted { versions, index: at.index })
     }
 
@@ -95,6 +92,14 @@ impl Machine {
         }
         Ok(())
     }
+}
+
+/// Which of the versions that are left is current. One that a restore has put aside returns only when no earlier one is left.
+fn successor(object: &v1::ObjectRecord, kept: Vec<v1::StoredVersion>) -> Option<v1::StoredVersion> {
+    let (was, top) = (object.live.as_ref()?.version, kept.iter().map(|record| record.version).max());
+    let next =
+        kept.into_iter().max_by_key(|record| (record.version == was, record.version < was, precedence(record)))?;
+    Some(v1::StoredVersion { highest: next.highest.max(top).filter(|top| *top > next.version), ..next })
 }
 
 /// Live versions beside the object record, ascending.

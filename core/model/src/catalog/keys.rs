@@ -34,7 +34,7 @@
 //! | 2c | digest 8 of tenant and SOP Instance UID, instance 16 | – | whatever makes it the newest version | whatever ends that |
 //! | 30 | log index u64, instance 16 | – | delete, replace | never yet |
 //! | 31 | tenant 00 study 00 | profile that the study is to have | set study profile | the same |
-//! | 32 | see `govern/rows.rs` | policy, audit log, holds, retention, trash | | |
+//! | 32 | see `govern/rows.rs` | policy, audit log, holds, retention, trash, timeline | | |
 //!
 //! "Never yet": a later command that records completed sweeping may remove them. 01, 02, 25 and 27 to 2c are outside the digest:
 //! the first two hold it, the others are derived and can be made again from 10 and 11.
@@ -202,6 +202,11 @@ pub(super) fn listed(tenant: &Tenant, scope: &Scope) -> Range {
         }
         Scope::Bucket { bucket, prefix } => of(OBJECT, &[b"@", bucket.as_str().as_bytes(), &[0], prefix.as_bytes()]),
     }
+}
+
+/// Where the objects of a tenant's studies end, and those of its buckets begin.
+pub(super) fn first_bucket(tenant: &Tenant) -> Vec<u8> {
+    build(OBJECT, &[tenant.as_str().as_bytes(), &[0], b"@"])
 }
 
 /// Newest versions of all objects.

@@ -70,6 +70,8 @@ pub struct CollectionRow {
     pub objects: u64,
     /// Their content bytes.
     pub size_bytes: u64,
+    /// The entry that last stored, deleted or restored a version in it. While it is the same, so is the content.
+    pub changed: LogIndex,
 }
 
 /// A page of a listing.
@@ -160,6 +162,17 @@ pub fn list(
     page_token: &[u8],
     rows_max: usize,
 ) -> Result<Page, Error> {
+    list_of(view, tenant, scope, (page_token, rows_max), |_, object| Ok(object.live))
+}
+
+/// [`list`] of the version that `shown` picks of each object, given its name and row.
+pub(super) fn list_of(
+    view: &dyn View,
+    tenant: &Tenant,
+    scope: &Scope,
+    (page_token, rows_max): (&[u8], usize),
+    shown: impl Fn(&[u8], v1::ObjectRecord) -> Result<Option<v1::StoredVersion>, Error>,
+) -> Result<Page, Error> {
     let range = keys::listed(tenant, scope);
     let collections = matches!(scope, Scope::Studies | Scope::Buckets);
     let rows_max = rows_max.clamp(1, LIST_ROWS_MAX);
@@ -178,8 +191,8 @@ pub fn list(
         for (index, (key, value)) in rows.into_iter().enumerate() {
             if collections {
                 page.collections.push(collection_row(&key, &value)?);
-            } else if let Some(record) = open::<v1::ObjectRecord>("object record", &value)?.live {
-                bytes_listed += value.len() + record_growth(&record);
+            } else if let Some(record) = shown(&key[1..], open("object record", &value)?)? {
+                bytes_listed += prost::Message::encoded_len(&record) + record_growth(&record);
                 let sealed = shared.complete(stored(record, &mut |id| placements.get(id))?)?;
                 bytes_listed += sealed.seal.encryption.study.len() + sealed.seal.encryption.series.len();
                 page.instances.push(sealed);
@@ -348,7 +361,8 @@ pub(super) fn resolve(view: &dyn View, record: v1::StoredVersion) -> Result<Seal
 
 fn collection_row(key: &[u8], value: &[u8]) -> Result<CollectionRow, Error> {
     let sums: v1::CollectionRecord = open("collection record", value)?;
-    Ok(CollectionRow { collection: keys::parse_collection(key)?, objects: sums.objects, size_bytes: sums.size_bytes })
+    let (collection, changed) = (keys::parse_collection(key)?, LogIndex(sums.changed_index));
+    Ok(CollectionRow { collection, objects: sums.objects, size_bytes: sums.size_bytes, changed })
 }
 
 /// Bytes that a stored record gains when its placements are written out.
@@ -358,11 +372,11 @@ fn record_growth(record: &v1::StoredVersion) -> usize {
     seal.stripes.len() * shards * 16
 }
 
-fn token(key: &[u8]) -> Vec<u8> {
+pub(super) fn token(key: &[u8]) -> Vec<u8> {
     [&[TOKEN_FORMAT], key].concat()
 }
 
-fn resume(range: &keys::Range, page_token: &[u8]) -> Result<Vec<u8>, Error> {
+pub(super) fn resume(range: &keys::Range, page_token: &[u8]) -> Result<Vec<u8>, Error> {
     match page_token.split_first() {
         None => Ok(range.0.clone()),
         Some((&TOKEN_FORMAT, key)) if range.0.as_slice() <= key && key < range.1.as_slice() => {

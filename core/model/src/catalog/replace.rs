@@ -55,7 +55,9 @@ impl Machine {
             survives,
             term: at.term,
             index: at.index,
-            time: at.time,
+            // When the content was stored: the past is told by that.
+            time: if self.has_history() { present.time } else { at.time },
+            highest: present.highest,
             // Who stored the content; who asked for this encoding stands with the deletion of the other.
             origin: present.origin.clone(),
             deleted: None,

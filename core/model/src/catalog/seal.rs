@@ -165,7 +165,7 @@ impl Machine {
         }
         let sealed = next_version(&layout, at, seal, &object, (promise, worth))?;
         self.unstage(overlay, &seal.key);
-        self.store_sealed(overlay, &name, object, &sealed)?;
+        self.store_sealed(overlay, at, &name, object, &sealed)?;
         Ok(Outcome::Sealed { sealed: Box::new(sealed), first: true })
     }
 
@@ -251,6 +251,7 @@ impl Machine {
     pub(super) fn store_sealed(
         &mut self,
         overlay: &mut Overlay<'_>,
+        at: At<'_>,
         name: &[u8],
         object: v1::ObjectRecord,
         sealed: &SealedInstance,
@@ -263,22 +264,50 @@ impl Machine {
         let mut live = stored_message(sealed, &Placed::ById(&placements));
         set_apart(overlay, &seal.key, &mut live)?;
         self.derived.changed(None, Some(&live))?;
+        // A staged seal counts from its own time: it may have been acknowledged then. Nothing has changed its key since.
+        self.note_change(overlay, (name, sealed.time), &object, Some(&live))?;
         let row = v1::ObjectRecord { newest: sealed.version.0, live: Some(live) };
-        overlay.put(keys::object(name), frame(&row));
-        self.newest_changed(overlay, &seal.key, object.live.as_ref(), row.live.as_ref())
+        self.store_object(overlay, at, &seal.key, &object, &row)
     }
 
-    /// Another record is the newest live one of `key`: counts it in the sums of its study or bucket, and in derived tables.
-    pub(super) fn newest_changed(
+    /// Versions of `key` were deleted or restored: `current` is the one that counts now, which may be the same.
+    pub(super) fn set_current(
         &mut self,
         overlay: &mut Overlay<'_>,
+        at: At<'_>,
+        key: &ObjectKey,
+        before: &v1::ObjectRecord,
+        current: Option<v1::StoredVersion>,
+    ) -> Result<(), Error> {
+        self.note_change(overlay, (&keys::object_name(key), at.time), before, current.as_ref())?;
+        self.store_object(overlay, at, key, before, &v1::ObjectRecord { newest: before.newest, live: current })
+    }
+
+    /// Writes the row of an object, and counts it in the sums of its study or bucket and in derived tables.
+    fn store_object(
+        &mut self,
+        overlay: &mut Overlay<'_>,
+        at: At<'_>,
+        key: &ObjectKey,
+        before: &v1::ObjectRecord,
+        after: &v1::ObjectRecord,
+    ) -> Result<(), Error> {
+        overlay.put(keys::object(&keys::object_name(key)), frame(after));
+        self.count_object(overlay, at, key, before.live.as_ref(), after.live.as_ref())
+    }
+
+    /// The counting of [`Machine::store_object`].
+    pub(super) fn count_object(
+        &mut self,
+        overlay: &mut Overlay<'_>,
+        at: At<'_>,
         key: &ObjectKey,
         before: Option<&v1::StoredVersion>,
         after: Option<&v1::StoredVersion>,
     ) -> Result<(), Error> {
         self.derived.newest(before, after)?;
         let size = |record: Option<&v1::StoredVersion>| record?.seal.as_ref().map(|seal| seal.size_bytes);
-        change_collection(overlay, key, size(before), size(after))
+        change_collection(overlay, self.has_history().then_some(at), key, size(before), size(after))
     }
 
     /// Indexes of a record about to be stored; answers the placement of each stripe.
@@ -325,6 +354,7 @@ pub(super) fn next_version(
         contract: promise.contract.clone(),
         seal: seal.clone(),
         version: VersionNumber(version),
+        highest: None,
         survives,
         term: at.term,
         index: at.index,
@@ -344,6 +374,7 @@ pub(super) fn survived_by_both(one: &[Failures], other: &[Failures]) -> Vec<Fail
 /// Replaces an object of `before` bytes by one of `after` bytes in the sums of its study or bucket; `None` is no object.
 fn change_collection(
     overlay: &mut Overlay<'_>,
+    changed: Option<At<'_>>,
     key: &ObjectKey,
     before: Option<u64>,
     after: Option<u64>,
@@ -364,7 +395,8 @@ fn change_collection(
     if objects == 0 {
         overlay.delete(row);
     } else {
-        overlay.put(row, frame(&v1::CollectionRecord { objects, size_bytes }));
+        let (changed_index, changed_millis) = changed.map_or((0, 0), |at| (at.index.0, at.time.0));
+        overlay.put(row, frame(&v1::CollectionRecord { objects, size_bytes, changed_index, changed_millis }));
     }
     Ok(())
 }

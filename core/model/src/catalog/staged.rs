@@ -188,7 +188,7 @@ impl Machine {
         }
         let name = keys::object_name(&settle.key);
         let object = read_object(overlay, &name)?.unwrap_or_default();
-        self.store_sealed(overlay, &name, object, &sealed)?;
+        self.store_sealed(overlay, at, &name, object, &sealed)?;
         Ok(Outcome::Done)
     }
 

@@ -42,6 +42,20 @@ pub(super) const CODES: &[Code] = &[
         not_to_do: &[],
     },
     Code {
+        name: "PV-TRASH-FULL",
+        title: "the trash is at its bound",
+        told: &[Fault(Reject)],
+        said_by: "catalog",
+        meaning: "What a tenant has deleted within its window has reached `trash_bytes_max`.",
+        effect: "Nothing more of this tenant is deleted. Nothing is purged early. Storing and reading go on.",
+        to_do: &[
+            "`pacsvault audit show --action delete` says who deleted.",
+            "If it was not meant: `pacsvault restore --tenant NAME --as-of TIME`.",
+            "If it was: wait for the window to pass, `pacsvault trash empty`, or `pacsvault trash limit --size SIZE`.",
+        ],
+        not_to_do: &["Do not empty the trash before you know who deleted."],
+    },
+    Code {
         name: "PV-DELETIONS-STOPPED",
         title: "a burst of deletions was stopped",
         told: &[Fault(Reject), Warning],
@@ -50,7 +64,7 @@ pub(super) const CODES: &[Code] = &[
         effect: "Nothing more of this tenant is deleted or purged. What is in its trash can be restored.",
         to_do: &[
             "`pacsvault audit show --action delete` says who it was.",
-            "If it was not meant: `pacsvault access revoke`, then `pacsvault trash restore --all --tenant NAME --yes`.",
+            "If it was not meant: `pacsvault access revoke`, then `pacsvault restore --tenant NAME --as-of TIME`.",
             "`pacsvault trash resume --tenant NAME` lets deleting go on.",
         ],
         not_to_do: &["Do not resume before you know who deleted."],

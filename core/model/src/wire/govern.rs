@@ -1,8 +1,8 @@
 //! Commands of access, audit and retention.
 
 use super::{Invalid, Parsed, fixed, parse, parse_all, raw, required, text, v1};
-use crate::catalog::govern::{Accessed, Govern, Pseudonym};
-use crate::ids::{Digest, LogIndex, WallMillis};
+use crate::catalog::govern::{Accessed, Govern, Pseudonym, past::Point};
+use crate::ids::{Digest, LogIndex, VersionNumber, WallMillis};
 use v1::govern::Kind;
 
 impl From<&Govern> for v1::Govern {
@@ -25,6 +25,13 @@ impl From<&Govern> for v1::Govern {
             }
             Govern::Restore(extent) => Kind::Restore(extent.to_string()),
             Govern::Purge(extent) => Kind::Purge(extent.to_string()),
+            Govern::Revert(key, to) => {
+                let to = match to {
+                    Point::Time(time) => v1::revert::To::TimeMillis(time.0),
+                    Point::Version(version) => v1::revert::To::Version(version.0),
+                };
+                Kind::Revert(v1::Revert { key: Some((&key).into()), to: Some(to) })
+            }
             Govern::Erase(extent) => Kind::Erase(extent.to_string()),
             Govern::Resume(tenant) => Kind::Resume(tenant.to_string()),
             Govern::Emergency(tenant, patient, reason) => {
@@ -69,6 +76,13 @@ impl TryFrom<v1::Govern> for Govern {
             Kind::Release(it) => Self::Release(extent(&it.extent)?, it.name),
             Kind::Restore(it) => Self::Restore(extent(&it)?),
             Kind::Purge(it) => Self::Purge(extent(&it)?),
+            Kind::Revert(it) => {
+                let to = match required("to", it.to)? {
+                    v1::revert::To::TimeMillis(millis) => Point::Time(WallMillis(millis)),
+                    v1::revert::To::Version(version) => Point::Version(VersionNumber(version)),
+                };
+                Self::Revert(parse("key", it.key)?, to)
+            }
             Kind::Erase(it) => Self::Erase(extent(&it)?),
             Kind::Resume(it) => Self::Resume(text("resume", &it)?),
             Kind::Emergency(it) => {

@@ -189,6 +189,7 @@ pub(crate) fn stored_message(sealed: &SealedInstance, placed: &Placed<'_>) -> v1
     v1::StoredVersion {
         seal: Some(seal_message(&sealed.seal, placed)),
         version: sealed.version.0,
+        highest: sealed.highest.map(|highest| highest.0),
         survives: failures_messages(&sealed.survives),
         degraded: sealed.degraded,
         contract: failures_messages(sealed.contract.failures()),
@@ -209,6 +210,7 @@ pub(crate) fn stored<E: From<Invalid>>(
     Ok(SealedInstance {
         seal: seal(required("seal", message.seal)?, resolve)?,
         version: VersionNumber(message.version),
+        highest: message.highest.map(VersionNumber),
         survives: parse_all("survives", message.survives)?,
         degraded: message.degraded,
         contract: contract("contract", message.contract)?,
@@ -293,6 +295,7 @@ impl From<&Receipt> for v1::Receipt {
             term: receipt.term.0,
             index: receipt.index.0,
             time_millis: receipt.time.0,
+            signed_millis: receipt.signed.map(|time| time.0),
             coordinator: receipt.coordinator.clone(),
         }
     }
@@ -319,6 +322,7 @@ impl TryFrom<v1::Receipt> for Receipt {
             term: Term(message.term),
             index: LogIndex(message.index),
             time: WallMillis(message.time_millis),
+            signed: message.signed_millis.map(WallMillis),
             coordinator: message.coordinator,
         })
     }
@@ -330,7 +334,7 @@ impl From<&CollectionRow> for v1::Collection {
             Collection::Study(study) => (study.to_string(), String::new()),
             Collection::Bucket(bucket) => (String::new(), bucket.to_string()),
         };
-        Self { study, bucket, objects: row.objects, size_bytes: row.size_bytes }
+        Self { study, bucket, objects: row.objects, size_bytes: row.size_bytes, changed_index: row.changed.0 }
     }
 }
 
@@ -342,7 +346,12 @@ impl TryFrom<v1::Collection> for CollectionRow {
             ("", bucket) => Collection::Bucket(text("bucket", bucket)?),
             _ => return Err(Invalid::new("bucket", "must not be set together with a study")),
         };
-        Ok(Self { collection, objects: message.objects, size_bytes: message.size_bytes })
+        Ok(Self {
+            collection,
+            objects: message.objects,
+            size_bytes: message.size_bytes,
+            changed: LogIndex(message.changed_index),
+        })
     }
 }
 

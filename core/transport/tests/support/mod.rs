@@ -286,7 +286,12 @@ fn reply_to(request: Request) -> Result<Reply, Fault> {
         Request::Lookup(_) => Reply::Lookup(Found { sealed: None, applied: LogIndex(12) }),
         Request::List(list) => {
             let Scope::Series(study, _) = list.scope else { panic!("the test asks for a series") };
-            let collections = vec![CollectionRow { collection: Collection::Study(study), objects: 2, size_bytes: 3 }];
+            let collections = vec![CollectionRow {
+                collection: Collection::Study(study),
+                objects: 2,
+                size_bytes: 3,
+                changed: LogIndex(4),
+            }];
             Reply::List(Box::new(ListPage { collections, instances: vec![], next_page_token: list.page_token }))
         }
         Request::Propose(proposal) => Reply::Propose(vec![Outcome::Done; proposal.commands.len()]),

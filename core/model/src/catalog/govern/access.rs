@@ -84,7 +84,7 @@ impl Machine {
         // Whoever chooses the provider can be any person.
         let is_other_provider = old.message().oidc != new.message().oidc;
         for tenant in &old.message().tenants {
-            if is_other_provider || old.settings(&tenant.name) != new.settings(&tenant.name) {
+            if is_other_provider || self.settings(&tenant.name) != new.settings_in(layout.format, &tenant.name) {
                 self.check_approved(at, &tenant.name)?;
             }
         }

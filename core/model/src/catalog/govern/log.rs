@@ -64,7 +64,7 @@ impl Machine {
         command: &Command,
     ) -> Result<Outcome, Stop> {
         self.check_origin(at, command)?;
-        let was_governed = self.is_governed();
+        let (was_governed, had_history) = (self.is_governed(), self.has_history());
         let confirmed = match command {
             Command::Settle(settle) if settle.verdict != Verdict::Abort => self.staged.get(&settle.key).cloned(),
             _ => None,
@@ -77,6 +77,9 @@ impl Machine {
             super::change_state(overlay, |state| state.upgrading = true)?;
             keep::begin_walk(overlay, at)?;
         }
+        if self.has_history() && !had_history {
+            super::past::begin(overlay, at)?;
+        }
         match (command, &outcome, confirmed) {
             (Command::Seal(_), Ok(Outcome::Sealed { sealed, first: true }), _) => self.stored(overlay, at, sealed),
             (_, Ok(_), Some(staged)) => self.stored(overlay, at, &staged.record),
@@ -85,7 +88,13 @@ impl Machine {
                 self.append(overlay, at, Event::of_version("re-encode", &replace.seal.key, replace.version));
             }
             (_, Ok(_), None) => done(overlay, command)?.into_iter().for_each(|event| self.append(overlay, at, event)),
-            (_, Err(Stop::Refuse(Rejection::Held(_) | Rejection::Retained(_) | Rejection::Stopped(_))), _) => {
+            (
+                _,
+                Err(Stop::Refuse(
+                    Rejection::Held(_) | Rejection::Retained(_) | Rejection::Stopped(_) | Rejection::TrashFull(_),
+                )),
+                _,
+            ) => {
                 refusal(command).iter().try_for_each(|refused| self.record_access(overlay, at, refused))?;
             }
             (Command::Govern(govern), Err(Stop::Refuse(Rejection::Unapproved(_) | Rejection::Revoked(_))), _) => {

@@ -3,12 +3,13 @@
 //! **Invariants.** These rules hold for every origin, a node included. Roles are not checked here: tokens do not enter the log.
 //!
 //! [`log`] has the audit log, [`keep`] holds and retention, [`trash`] the two steps of deleting and erasure, [`approval`] the second
-//! person, [`access`] the policy and emergencies, `rows` where it all is stored.
+//! person, [`access`] the policy and emergencies, [`past`] what was and the way back, `rows` where it all is stored.
 
 pub mod access;
 pub mod approval;
 pub mod keep;
 pub mod log;
+pub mod past;
 mod rows;
 pub mod trash;
 
@@ -17,13 +18,15 @@ use bytes::Bytes;
 use super::machine::{At, Machine, Stop};
 use super::{Command, Error, Outcome, Overlay, View};
 use crate::audit::Tree;
-use crate::ids::{Digest, Extent, LogIndex, Tenant, WallMillis};
-use crate::policy::Policy;
+use crate::ids::{Digest, Extent, LogIndex, ObjectKey, Tenant, WallMillis};
+use crate::policy::{Policy, Settings};
 use crate::wire::{frame, v1};
 use rows::{Table, read};
 
 /// The version of commands from which there are a policy and an audit log.
 pub const GOVERNANCE_VERSION: u32 = 3;
+/// The version of commands from which the past is kept, and there are backups, shares and a cold tier.
+pub const HISTORY_VERSION: u32 = 4;
 
 /// Names a patient to whoever has keys.
 pub type Pseudonym = [u8; 16];
@@ -56,6 +59,8 @@ pub enum Govern {
     Restore(Extent),
     /// Gives up as many now.
     Purge(Extent),
+    /// Makes an earlier version the current one.
+    Revert(ObjectKey, past::Point),
     /// Destroys the keys of a study that is deleted.
     Erase(Extent),
     /// Lets a tenant delete again after a burst.
@@ -73,6 +78,29 @@ pub enum Govern {
 }
 
 impl Eq for Govern {}
+
+impl Govern {
+    /// The version of commands that has brought it.
+    pub fn version(&self) -> u32 {
+        match self {
+            Self::Revert(..) => HISTORY_VERSION,
+            Self::SetPolicy(policy) => policy.commands_version(),
+            Self::Request(commands) => commands.iter().map(Command::version).fold(GOVERNANCE_VERSION, u32::max),
+            Self::Record(_)
+            | Self::Retain { .. }
+            | Self::Hold(..)
+            | Self::Release(..)
+            | Self::Restore(_)
+            | Self::Purge(_)
+            | Self::Erase(_)
+            | Self::Resume(_)
+            | Self::Emergency(..)
+            | Self::Approve(_)
+            | Self::Decline(_)
+            | Self::Tick(..) => GOVERNANCE_VERSION,
+        }
+    }
+}
 
 impl From<Govern> for Command {
     fn from(govern: Govern) -> Self {
@@ -134,6 +162,16 @@ impl Machine {
         self.layout.as_ref().is_some_and(|layout| layout.format >= GOVERNANCE_VERSION)
     }
 
+    /// Whether [`HISTORY_VERSION`] is in force.
+    pub(super) fn has_history(&self) -> bool {
+        self.layout.as_ref().is_some_and(|layout| layout.format >= HISTORY_VERSION)
+    }
+
+    /// What `tenant` wants, with the defaults of the version in force.
+    fn settings(&self, tenant: &str) -> Settings<'_> {
+        self.governed.policy.settings_in(self.layout.as_ref().map_or(0, |layout| layout.format), tenant)
+    }
+
     pub(super) fn govern(&mut self, overlay: &mut Overlay<'_>, at: At<'_>, govern: &Govern) -> Result<Outcome, Stop> {
         self.initialised()?;
         match govern {
@@ -146,6 +184,7 @@ impl Machine {
             Govern::Release(extent, name) => self.release_hold(overlay, at, extent, name)?,
             Govern::Restore(extent) => self.restore(overlay, at, extent)?,
             Govern::Purge(extent) => self.purge(overlay, at, extent)?,
+            Govern::Revert(key, to) => self.revert(overlay, at, key, *to)?,
             Govern::Erase(extent) => self.erase(overlay, at, extent)?,
             Govern::Resume(tenant) => self.resume(overlay, at, tenant)?,
             Govern::Emergency(tenant, patient, reason) => self.emergency(overlay, at, tenant, patient, reason)?,

@@ -45,6 +45,10 @@ pub(super) enum Table {
     Record = 15,
     /// End u64, count u64: the root of these records.
     Subtree = 16,
+    /// Object name, time u64: the version u32 that was current until then; 0 for none.
+    Timeline = 17,
+    /// Tenant: `TrashSumRecord`.
+    TrashSum = 18,
 }
 
 impl Table {

@@ -1,42 +1,56 @@
 //! Deleting in two steps, the stop after a burst, and erasure.
 //!
 //! **Invariants.**
-//! - A version in the trash is live for repair, scrub and sweep, and absent for readers. Only purging lets its shards go.
+//! - A version in the trash is live for repair, scrub and sweep, and absent for readers of the present. Only purging lets its shards go.
 //! - Nothing is purged that is [`keep::kept`], or whose tenant was stopped.
+//! - A trash at its bound refuses deletions, and purges nothing early: else a flood of them would push out what is to be saved.
 //! - Erasure changes no record of the audit log.
 
 use bytes::Bytes;
 
 use super::log::Event;
+use super::past::precedence;
 use super::rows::{Table, extent, name, read, values, within};
 use super::{change_state, keep, state};
 use crate::catalog::machine::{At, Machine, Stop};
-use crate::catalog::query::{read_object, resolve};
+use crate::catalog::query::{Scope, read_object, resolve};
 use crate::catalog::{Error, Overlay, Rejection, SealedInstance, View, keys};
 use crate::documents::is_disposable;
 use crate::encryption::Encryption;
 use crate::ids::{Extent, InstanceId, ObjectKey, Tenant, VersionNumber, WallMillis};
+use crate::layout::{Layout, VolumeState};
+use crate::policy::Policy;
 use crate::wire::{fixed, frame, open, parse, raw, required, v1};
 
 /// Most versions that one command restores or purges: some tens of milliseconds.
 pub const VERSIONS_AT_ONCE: usize = 2_048;
+/// Unless the policy says otherwise, a trash may take one of so many parts of all room.
+const ROOM_SHARE: u64 = 4;
 const HOUR_MILLIS: u64 = 3_600_000;
 
 /// One version in the trash.
-struct Trashed {
+pub(super) struct Trashed {
     key: ObjectKey,
-    version: VersionNumber,
+    pub version: VersionNumber,
     until_millis: u64,
     index: u64,
+    pub deleted_millis: u64,
+    size_bytes: u64,
 }
 
 impl Trashed {
     fn within(view: &dyn View, prefix: Vec<u8>, limit: usize) -> Result<Vec<Self>, Error> {
-        let one = |v1::TrashRecord { what, until_millis, index }| {
+        let one = |v1::TrashRecord { what, until_millis, index, deleted_millis, size_bytes }| {
             let what = required("what", what)?;
-            Ok(Self { version: VersionNumber(what.version()), key: parse("key", what.key)?, until_millis, index })
+            let (version, key) = (VersionNumber(what.version()), parse("key", what.key)?);
+            Ok(Self { key, version, until_millis, index, deleted_millis, size_bytes })
         };
         values(view, prefix, limit)?.into_iter().map(one).collect()
+    }
+
+    /// Those of the object with this name.
+    pub fn of_object(view: &dyn View, name: &[u8]) -> Result<Vec<Self>, Error> {
+        Self::within(view, Table::Trash.key(&[name]), usize::MAX)
     }
 
     fn rows(&self) -> [Vec<u8>; 2] {
@@ -47,22 +61,77 @@ impl Trashed {
         ]
     }
 
-    fn put(&self, overlay: &mut Overlay<'_>) {
+    fn count(&self, overlay: &mut Overlay<'_>, change: fn(u64, u64) -> u64) -> Result<(), Error> {
+        if self.size_bytes > 0 {
+            let size_bytes = change(bytes_in(overlay, &self.key.tenant)?, self.size_bytes);
+            overlay.put(Table::TrashSum.of(&Extent::all(&self.key.tenant)), frame(&v1::TrashSumRecord { size_bytes }));
+        }
+        Ok(())
+    }
+
+    fn put(&self, overlay: &mut Overlay<'_>) -> Result<(), Error> {
         let what = Some(v1::Delete { key: Some((&self.key).into()), version: Some(self.version.0) });
-        let record = frame(&v1::TrashRecord { what, until_millis: self.until_millis, index: self.index });
+        let Self { until_millis, index, deleted_millis, size_bytes, .. } = *self;
+        let record = frame(&v1::TrashRecord { what, until_millis, index, deleted_millis, size_bytes });
         self.rows().into_iter().for_each(|row| overlay.put(row, record.clone()));
+        self.count(overlay, u64::saturating_add)
     }
 
     /// Takes it out of the trash, and answers its record.
-    fn take(&self, overlay: &mut Overlay<'_>) -> Result<v1::StoredVersion, Error> {
+    pub fn take(&self, overlay: &mut Overlay<'_>) -> Result<v1::StoredVersion, Error> {
         self.rows().into_iter().for_each(|row| overlay.delete(row));
+        self.count(overlay, u64::saturating_sub)?;
         let record = read(overlay, &keys::version(&keys::object_name(&self.key), self.version))?;
         record.ok_or_else(|| Error::Inconsistent(format!("{} is in the trash and has no record", self.key)))
     }
 }
 
+/// When a version was deleted that is in the trash.
+pub(super) fn deleted_at(view: &dyn View, name: &[u8], version: u32) -> Result<Option<WallMillis>, Error> {
+    let record: Option<v1::TrashRecord> = read(view, &Table::Trash.key(&[name, &version.to_be_bytes()]))?;
+    Ok(record.map(|record| WallMillis(record.deleted_millis)))
+}
+
 pub(in crate::catalog) fn is_trashed(view: &dyn View, name: &[u8], version: u32) -> Result<bool, Error> {
-    Ok(view.get(&Table::Trash.key(&[name, &version.to_be_bytes()]))?.is_some())
+    Ok(deleted_at(view, name, version)?.is_some())
+}
+
+fn bytes_in(view: &dyn View, tenant: &Tenant) -> Result<u64, Error> {
+    let sum: Option<v1::TrashSumRecord> = read(view, &Table::TrashSum.of(&Extent::all(tenant)))?;
+    Ok(sum.map_or(0, |sum| sum.size_bytes))
+}
+
+/// What the trash of one tenant takes, and may take.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Space {
+    /// Whose.
+    pub tenant: Tenant,
+    /// Content bytes in it.
+    pub bytes: u64,
+    /// From so many on nothing is deleted; 0: no limit.
+    pub bytes_max: u64,
+    /// How long what is deleted stays in it.
+    pub window_s: u64,
+}
+
+/// [`Space`] of one tenant.
+pub fn space_of(view: &dyn View, layout: &Layout, policy: &Policy, tenant: Tenant) -> Result<Space, Error> {
+    let settings = policy.settings_in(layout.format, tenant.as_str());
+    let volumes = layout.volumes.values().filter(|volume| volume.state != VolumeState::Fenced);
+    let share = || volumes.map(|volume| volume.capacity_bytes / ROOM_SHARE).fold(0, u64::saturating_add);
+    let (bytes_max, window_s) = (settings.trash_bytes_max.unwrap_or_else(share), settings.trash_ms / 1_000);
+    Ok(Space { bytes: bytes_in(view, &tenant)?, tenant, bytes_max, window_s })
+}
+
+/// [`Space`] of each tenant that has ever stored.
+pub fn space(view: &dyn View, layout: &Layout, policy: &Policy) -> Result<Vec<Space>, Error> {
+    let ((mut from, to), mut all) = (keys::all_objects(), Vec::new());
+    while let Some((key, _)) = view.scan(&from, &to, 1)?.pop() {
+        let tenant = extent(&key[1..])?.tenant;
+        from = keys::listed(&tenant, &Scope::Everything).1;
+        all.push(space_of(view, layout, policy, tenant)?);
+    }
+    Ok(all)
 }
 
 /// What a study or bucket has in the trash.
@@ -160,28 +229,34 @@ impl Machine {
         let count = doomed.iter().filter(|record| counts(record)).count() as u64;
         if count > 0 && self.is_governed() {
             self.check_free(overlay, &Extent::of(key))?;
+            self.check_room(overlay, &key.tenant)?;
             self.check_approved(at, key.tenant.as_str())?;
             self.count_deletions(overlay, at, &key.tenant, count)?;
             keep::note_shrunk(overlay, at, &Extent::of(key))?;
         }
-        let (name, trash_ms) = (keys::object_name(key), self.governed.policy.settings(key.tenant.as_str()).trash_ms);
+        let (name, trash_ms) = (keys::object_name(key), self.settings(key.tenant.as_str()).trash_ms);
         for record in doomed {
             let version = VersionNumber(record.version);
             self.append(overlay, at, Event::of_version("delete", key, version));
             if trash_ms > 0 && counts(&record) {
                 overlay.put(keys::version(&name, version), frame(&record));
-                Trashed {
-                    key: key.clone(),
-                    version,
-                    until_millis: at.time.0.saturating_add(trash_ms),
-                    index: at.index.0,
-                }
-                .put(overlay);
+                let until_millis = at.time.0.saturating_add(trash_ms);
+                let size_bytes = required("seal", record.seal)?.size_bytes;
+                let (deleted_millis, size_bytes) = if self.has_history() { (at.time.0, size_bytes) } else { (0, 0) };
+                Trashed { key: key.clone(), version, until_millis, index: at.index.0, deleted_millis, size_bytes }
+                    .put(overlay)?;
             } else {
                 self.bury(overlay, at, &name, record)?;
             }
         }
         Ok(())
+    }
+
+    /// Refuses while the trash is at its bound.
+    fn check_room(&self, view: &dyn View, tenant: &Tenant) -> Result<(), Stop> {
+        let space = space_of(view, &*self.initialised()?, &self.governed.policy, tenant.clone())?;
+        let is_full = space.window_s > 0 && (1..=space.bytes).contains(&space.bytes_max);
+        if is_full { Err(Rejection::TrashFull(tenant.to_string()).into()) } else { Ok(()) }
     }
 
     /// Of the hour before, the part counts that is within the last sixty minutes. What two people have approved is no burst.
@@ -236,14 +311,23 @@ impl Machine {
         for one in Trashed::within(overlay, Table::Trash.of(extent), VERSIONS_AT_ONCE)? {
             let (record, name) = (one.take(overlay)?, keys::object_name(&one.key));
             let object = read_object(overlay, &name)?.unwrap_or_default();
-            if object.live.as_ref().is_none_or(|live| live.version < record.version) {
+            if object.live.as_ref().is_none_or(|live| precedence(live) < precedence(&record)) {
                 if let Some(live) = &object.live {
                     overlay.put(keys::version(&name, VersionNumber(live.version)), frame(live));
                 }
                 overlay.delete(keys::version(&name, one.version));
-                self.newest_changed(overlay, &one.key, object.live.as_ref(), Some(&record))?;
-                overlay
-                    .put(keys::object(&name), frame(&v1::ObjectRecord { newest: object.newest, live: Some(record) }));
+                if self.has_history() {
+                    self.set_current(overlay, at, &one.key, &object, Some(record))?;
+                } else {
+                    // The digest covers the order of rows, and version 3 writes these in this one.
+                    self.count_object(overlay, at, &one.key, object.live.as_ref(), Some(&record))?;
+                    overlay.put(
+                        keys::object(&name),
+                        frame(&v1::ObjectRecord { newest: object.newest, live: Some(record) }),
+                    );
+                }
+            } else if self.has_history() {
+                self.set_current(overlay, at, &one.key, &object, object.live.clone())?;
             }
             keep::note_grown(overlay, at, &Extent::of(&one.key));
             self.append(overlay, at, Event::of_version("restore", &one.key, one.version));
@@ -283,9 +367,9 @@ impl Machine {
                 Ok(()) => self.purge_one(overlay, at, &one)?,
                 Err(Stop::Fail(error)) => return Err(error),
                 Err(Stop::Refuse(_)) => {
-                    let again_ms = self.governed.policy.settings(one.key.tenant.as_str()).trash_ms.max(60_000);
+                    let again_ms = self.settings(one.key.tenant.as_str()).trash_ms.max(60_000);
                     one.take(overlay)?;
-                    Trashed { until_millis: now.saturating_add(again_ms), ..one }.put(overlay);
+                    Trashed { until_millis: now.saturating_add(again_ms), ..one }.put(overlay)?;
                 }
             }
         }

@@ -1,0 +1,133 @@
+//! Deleting, restoring and sweeping in simulated clusters, while nodes crash, links break and disks rot. The window is seconds long, so
+//! that restores race with purges.
+
+mod support;
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use pacsvault_chaos::{
+    checks::{orphans, replicas::compare_rows, work::Work},
+    clients::Client,
+    cluster::Cluster,
+    exec::Sim,
+    faults::Nemesis,
+    scenario::Fault,
+};
+use pacsvault_coordinator::{Coordinator, GetQuery, PutHeader};
+use pacsvault_model::{
+    catalog::{
+        govern::{Govern, past::Point},
+        query,
+    },
+    ids::{ObjectKey, WallMillis},
+    policy::Policy,
+    receipt::Receipt,
+    wire::v1,
+};
+use pacsvault_ports::peer::{Class, Freshness, accepted};
+
+const SEEDS: u64 = 16;
+const FAULTS_FOR: Duration = Duration::from_secs(60);
+const SWEPT_WITHIN: Duration = Duration::from_secs(900);
+const WINDOW_S: u32 = 6;
+
+/// `Ok(None)`: it is surely not there.
+async fn read(client: &Coordinator, key: &ObjectKey, freshness: Freshness) -> Result<Option<Bytes>, String> {
+    match client.get(GetQuery { freshness, ..GetQuery::whole(key.clone()) }).await {
+        Ok(download) => download.bytes().await.map(Some).map_err(|fault| fault.to_string()),
+        Err(fault) if fault.class == Class::NotFound => Ok(None),
+        Err(fault) => Err(fault.to_string()),
+    }
+}
+
+fn content(key: &ObjectKey) -> Bytes {
+    key.to_string().into()
+}
+
+/// Stores an object, attacks it, and restores it after a pause. Answers its receipt, and whether it is back; `None` when nobody knows.
+async fn story(sim: &Sim, client: &Coordinator, number: u64) -> Option<(Receipt, bool)> {
+    let key: ObjectKey = format!("main/1.2.{}/1.3/1.4.{number}", number / 4).parse().expect("a key");
+    let put = |content| client.put(PutHeader::new(key.clone(), "application/dicom"), content);
+    let receipt = put(content(&key)).await.ok()?.receipt;
+    let then: WallMillis = receipt.time;
+    sim.wait(Duration::from_secs(1)).await;
+    // Catalog time may stand still. What shares the millisecond of the write is a part of that moment.
+    if put("ransom".into()).await.ok()?.receipt.time == then {
+        return None;
+    }
+    if !number.is_multiple_of(3) {
+        client.delete(key.clone(), None).await.ok()?;
+    }
+    if let Ok(Some(past)) = read(client, &key, Freshness::AsOf(then)).await {
+        assert_eq!(past, content(&key), "the past of {key}");
+    }
+    sim.wait(Duration::from_millis(number * 1_700 % (u64::from(WINDOW_S) * 2_000))).await;
+    let outcomes = client.propose(vec![Govern::Revert(key.clone(), Point::Time(then)).into()]).await.ok()?;
+    match accepted(&outcomes) {
+        Ok(()) => Some((receipt, true)),
+        Err(fault) => {
+            assert!(fault.class == Class::NotFound && !number.is_multiple_of(3), "{key} is not restored: {fault}");
+            Some((receipt, false))
+        }
+    }
+}
+
+/// Answers how many objects came back, and how many were purged first.
+async fn play(sim: Sim, cluster: Arc<Cluster>) -> [usize; 2] {
+    let (faults, work) = (Nemesis::new(&cluster), Work::new(cluster.clone()));
+    let tenants = vec![v1::TenantPolicy { name: "main".into(), trash_s: Some(WINDOW_S), ..Default::default() }];
+    support::found(&cluster, v1::Policy { tenants, ..Policy::first().message().clone() }).await;
+    let (client, until) = (Client::new(&work, 0), sim.now() + FAULTS_FOR);
+    let (client, sim) = (&client.coordinator(), &sim);
+    let curator = |first: u64| async move {
+        let mut told = Vec::new();
+        for number in (first..).step_by(5).take_while(|_| sim.now() < until) {
+            sim.wait(Duration::from_millis(100)).await;
+            told.extend(story(sim, client, number).await);
+        }
+        told
+    };
+    let healing = async {
+        faults.clone().run(until).await;
+        faults.heal();
+    };
+    let told = futures::join!(futures::future::join_all((0..5).map(curator)), healing).0.concat();
+    let purged = BTreeMap::from_iter(told.iter().filter(|(_, is_back)| !is_back).map(|(it, _)| (it.instance, &it.key)));
+
+    let deadline = sim.now() + SWEPT_WITHIN;
+    loop {
+        sim.wait(Duration::from_secs(30)).await;
+        let replica = cluster.newest().expect("a replica");
+        let left = orphans::orphans(&cluster, replica.as_ref(), &replica.layout().expect("a layout")).expect("volumes");
+        let Some(left) = left.iter().find(|one| matches!(one.why, orphans::Why::Deleted(_))) else { break };
+        assert!(sim.now() < deadline, "what was purged is not swept: {left:?}");
+    }
+    let view = cluster.newest().expect("a replica").view();
+    for (receipt, is_back) in &told {
+        let found = read(client, &receipt.key, Freshness::Linearizable).await;
+        assert_eq!(found, Ok(is_back.then(|| content(&receipt.key))), "{}", receipt.key);
+        let record = query::by_instance(view.as_ref(), receipt.instance).expect("a catalog").expect("a record");
+        assert_eq!(record.deleted.is_none(), *is_back, "{} came back as a copy", receipt.key);
+    }
+    compare_rows(&cluster).expect("equal replicas");
+    [told.len() - purged.len(), purged.len()]
+}
+
+#[test]
+fn under_faults_what_is_restored_stays_and_what_was_purged_is_swept() {
+    let faults = [
+        Fault::Crash,
+        Fault::PowerLoss,
+        Fault::SitePowerLoss,
+        Fault::LeaderCrash,
+        Fault::IsolateSite,
+        Fault::Bridge,
+        Fault::ClockJump,
+        Fault::BitRot,
+    ];
+    let counts = support::each_seed(SEEDS, &faults, play);
+    let [back, purged] = [0, 1].map(|at| counts.iter().map(|count| count[at]).sum::<usize>());
+    println!("{back} restored, {purged} purged first");
+    assert!(back > 100 && purged > 20, "the runs show too little");
+}

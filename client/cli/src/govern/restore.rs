@@ -1,0 +1,252 @@
+//! `restore`: studies, a patient or a tenant, as they were at an earlier time.
+//!
+//! **Invariants.** The plan is shown first. Nothing is deleted without `--delete-newer`. The same command again does what is left.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Instant,
+};
+
+use indicatif::ProgressBar;
+use pacsvault_client::{Client, correct::said};
+use pacsvault_dicom::patient_label;
+use pacsvault_model::{
+    catalog::{
+        Command,
+        govern::{Govern, past::Point},
+    },
+    ids::{Extent, ObjectKey, VersionNumber, WallMillis},
+    wire::{parse, v1},
+};
+use pacsvault_ports::peer::Scope;
+use pacsvault_transport::fault::invalid;
+use serde_json::json;
+
+use super::{done, dry_run, extent, of_patient, show};
+use crate::{
+    Context,
+    args::govern::Restore,
+    failure::Failure,
+    inspect::parse_key,
+    output::{counted, remark, size_text, time_text},
+};
+
+/// Studies that a plan for people names one by one.
+const ROWS_SHOWN: usize = 40;
+const STUDY: u32 = 0x0020_000d;
+
+/// What has become of an object.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Change {
+    /// It, or an older version of it, is in the trash.
+    Deleted,
+    /// Another version is current.
+    Replaced,
+    /// It is the first correction of a study, and says another thing than the images did.
+    Corrected,
+    /// It was not there.
+    Newer,
+    /// The vault does not have it any more.
+    Purged,
+}
+
+/// How many objects of each [`Change`], and the bytes that come back.
+#[derive(Default, Clone, Copy)]
+struct Tally([u64; 5], u64);
+
+impl Tally {
+    fn add(&mut self, change: Change, size_bytes: u64) {
+        self.0[change as usize] += 1;
+        self.1 += if matches!(change, Change::Deleted | Change::Replaced) { size_bytes } else { 0 };
+    }
+
+    fn row(&self, name: &str) -> serde_json::Value {
+        let [deleted, replaced, corrected, newer, purged] = self.0;
+        json!({
+            "in": name, "deleted": deleted, "replaced": replaced, "corrected": corrected, "newer": newer, "purged": purged,
+            "size_bytes": self.1, "size": size_text(self.1),
+        })
+    }
+}
+
+/// The differences of some extents, page after page.
+struct Walk<'a> {
+    client: &'a Client,
+    past: &'a Client,
+    time: WallMillis,
+    extents: &'a [Extent],
+    page_token: bytes::Bytes,
+}
+
+impl Walk<'_> {
+    async fn next(&mut self) -> Result<Option<Vec<(ObjectKey, Change, u64)>>, Failure> {
+        let Some((first, rest)) = self.extents.split_first() else { return Ok(None) };
+        let page_token = std::mem::take(&mut self.page_token);
+        let page = self
+            .client
+            .ask(v1::DifferencesRequest { extent: first.to_string(), as_of_millis: self.time.0, page_token })
+            .await?;
+        self.page_token = page.next_page_token;
+        if self.page_token.is_empty() {
+            self.extents = rest;
+        }
+        let mut all = Vec::new();
+        for one in page.differences {
+            let key = parse("key", one.key.clone()).map_err(|why| invalid(&why))?;
+            all.extend(self.change(&key, &one).await?.map(|change| (key, change, one.size_bytes)));
+        }
+        Ok(Some(all))
+    }
+
+    /// `None`: a correction that was taken back.
+    async fn change(&self, key: &ObjectKey, it: &v1::Difference) -> Result<Option<Change>, Failure> {
+        let study = key.study().filter(|_| it.correction);
+        Ok(Some(match (it.then, it.now, study) {
+            (Some(_), ..) if it.purged => Change::Purged,
+            (Some(then), Some(now), _) if then != now => Change::Replaced,
+            (Some(_), ..) => Change::Deleted,
+            (None, _, Some(study)) if !self.past.images(&key.tenant, Scope::Study(study.clone())).await?.is_empty() => {
+                let present = self.client.correction(&key.tenant, study).await?;
+                let counts = present.is_some_and(|it| !said(&it).is_empty());
+                return Ok(counts.then_some(Change::Corrected));
+            }
+            (None, ..) => Change::Newer,
+        }))
+    }
+}
+
+pub(super) async fn run(context: &Context, args: Restore) -> Result<(), Failure> {
+    let Some(time) = args.as_of else { return version(context, &args, VersionNumber(args.number.unwrap_or(0))).await };
+    let (client, out) = (context.connect()?, context.out);
+    let past = client.as_of(time).await?;
+    let extents = extents(&client, &past, &args).await?;
+    let walk = || Walk { client: &client, past: &past, time, extents: &extents, page_token: bytes::Bytes::new() };
+    let Tally([deleted, replaced, corrected, newer, purged], bytes) = plan(context, walk()).await?;
+    let (back, when) = (deleted + replaced + corrected, time_text(time.0));
+    if back + newer + purged == 0 {
+        return done(out, format!("all is as it was at {when}"));
+    }
+    if !out.json {
+        out.say(format!("\nback to {when}: {}, {}; no byte is moved", counted(back, "object"), size_text(bytes)));
+        if newer > 0 {
+            let fate = if args.delete_newer { "to be deleted" } else { "kept, unless you say --delete-newer" };
+            out.say(format!("stored since then: {}, {fate}", counted(newer, "object")));
+        }
+    }
+    if purged > 0 {
+        remark(format!("warning: purged since then: {}; only a backup has that", counted(purged, "object")));
+    }
+    if !args.yes {
+        return dry_run(out);
+    }
+    let (began, bar) = (Instant::now(), out.count_bar(back + if args.delete_newer { newer } else { 0 }));
+    carry_out(context, walk(), args.delete_newer, &bar).await?;
+    bar.finish_and_clear();
+    let words = format!("restored {} in {:.1} s", counted(back, "object"), began.elapsed().as_secs_f64());
+    if purged > 0 {
+        let failure =
+            Failure::failed("PV-NOT-FOUND", format!("{words}, but not what was purged: {}", counted(purged, "object")));
+        return Err(failure.hint("`pacsvault backup restore --help` shows the way back from a backup"));
+    }
+    done(out, words)
+}
+
+async fn extents(client: &Client, past: &Client, args: &Restore) -> Result<Vec<Extent>, Failure> {
+    let tenant = &client.config().tenant;
+    if let Some(patient) = &args.patient {
+        return of_patient_then(client, past, patient).await;
+    }
+    let named: Vec<Extent> =
+        args.names.iter().chain(&args.study).map(|name| extent(client, name)).collect::<Result<_, _>>()?;
+    match named.iter().find(|one| one.tenant != *tenant) {
+        Some(other) => {
+            Err(Failure::usage(format!("{other} is another tenant's")).hint(format!("add --tenant {}", other.tenant)))
+        }
+        None if named.is_empty() => Ok(vec![Extent::all(tenant)]),
+        None => Ok(named),
+    }
+}
+
+/// The studies that a patient has, with deleted ones, and those that were theirs then and were given to another since.
+async fn of_patient_then(client: &Client, past: &Client, patient: &str) -> Result<Vec<Extent>, Failure> {
+    let (now, mut all) = (of_patient(client, patient.to_owned()).await, BTreeSet::new());
+    for one in now.iter().flatten() {
+        all.insert(extent(client, &one.extent)?);
+    }
+    let now = match now {
+        Err(failure) if failure.code != "PV-NOT-FOUND" => return Err(failure),
+        now => now,
+    };
+    let id = patient.rsplit_once('@').map_or(patient, |(id, _)| id);
+    for row in past.studies_of(id).await? {
+        let is_meant = id == patient || patient_label(&row) == patient.trim_end_matches('@');
+        for study in row.iter().filter(|attribute| is_meant && attribute.tag == STUDY) {
+            all.insert(extent(client, &study.value)?);
+        }
+    }
+    if all.is_empty() { now.map(|_| Vec::new()) } else { Ok(all.into_iter().collect()) }
+}
+
+/// Makes a version of one object its current one.
+async fn version(context: &Context, args: &Restore, number: VersionNumber) -> Result<(), Failure> {
+    let (client, [name]) = (context.connect()?, &args.names[..]) else {
+        return Err(Failure::usage("--version is one of an object: give its key"));
+    };
+    let sealed = client.lookup(&parse_key(name, &client.config().tenant)?, Some(number)).await?;
+    let words = format!("version {number} of {}, stored {}", sealed.key(), time_text(sealed.time.0));
+    if !args.yes {
+        context.out.either(&json!({"key": sealed.key().to_string(), "version": number.0}), || {
+            format!("to be current: {words}")
+        });
+        return dry_run(context.out);
+    }
+    client.carry_out(&[Govern::Revert(sealed.seal.key, Point::Version(number)).into()]).await?;
+    done(context.out, format!("current now: {words}"))
+}
+
+/// Shows what differs, study by study. Answers the sum.
+async fn plan(context: &Context, mut walk: Walk<'_>) -> Result<Tally, Failure> {
+    let (mut tallies, mut total) = (BTreeMap::<String, Tally>::new(), Tally::default());
+    while let Some(page) = walk.next().await? {
+        for (key, change, size_bytes) in page {
+            tallies.entry(Extent::of(&key).to_string()).or_default().add(change, size_bytes);
+            total.add(change, size_bytes);
+        }
+    }
+    let shown = if context.out.json { tallies.len() } else { tallies.len().min(ROWS_SHOWN) };
+    if shown > 0 {
+        let rows = tallies.iter().take(shown).map(|(name, tally)| tally.row(name));
+        show(context.out, &["in", "deleted", "replaced", "corrected", "newer", "purged", "size"], rows);
+    }
+    if shown < tallies.len() {
+        context.out.say(format!("and {} more; --json lists all", tallies.len() - shown));
+    }
+    Ok(total)
+}
+
+async fn carry_out(
+    context: &Context,
+    mut walk: Walk<'_>,
+    delete_newer: bool,
+    bar: &ProgressBar,
+) -> Result<(), Failure> {
+    let (client, time, mut newer) = (walk.client, walk.time, Vec::new());
+    while let Some(page) = walk.next().await? {
+        let mut commands: Vec<Command> = Vec::new();
+        for (key, change, _) in page {
+            match (change, key.study()) {
+                (Change::Deleted | Change::Replaced, _) => commands.push(Govern::Revert(key, Point::Time(time)).into()),
+                (Change::Corrected, Some(study)) => {
+                    client.correct(study, Vec::new(), &format!("restored as of {}", time_text(time.0))).await?;
+                    bar.inc(1);
+                }
+                (Change::Newer, _) if delete_newer => newer.push(key),
+                _ => {}
+            }
+        }
+        client.carry_out(&commands).await?;
+        bar.inc(commands.len() as u64);
+    }
+    // Last: holds, retention or a second person may stand in its way, and must not stand in that of the rest.
+    super::destroy(context, client, &super::remove::deleting(client, &newer, None).await?).await
+}

@@ -1,0 +1,364 @@
+//! The catalog as it was at an earlier time, and the way back to it.
+//!
+//! Each change of a key's current version leaves a row of the **timeline**: the time, and which version was current before. So the first
+//! row behind a time says what was current then. A key without such a row has not changed since.
+//!
+//! **Invariants.**
+//! - A first version leaves no row: it was not there before its own time. So a plain write costs no more. Neither does what is disposable.
+//! - A change at a time is part of the catalog as of that time.
+//! - Reverting deletes nothing and moves no shard. The version that was current stays stored under its number.
+
+use super::log::Event;
+use super::rows::{Table, extent, name, read, within};
+use super::trash::{self, Trashed};
+use super::{HISTORY_VERSION, change_state, keep, state};
+use crate::catalog::machine::{At, Machine, Stop};
+use crate::catalog::query::{self, CollectionRow, Page, Scope, SeriesGroup, read_object, read_version, resolve};
+use crate::catalog::{Error, Overlay, Rejection, SealedInstance, View, keys};
+use crate::documents::{CORRECTION, is_disposable};
+use crate::ids::{Date, Extent, LogIndex, ObjectKey, Tenant, Uid, VersionNumber, WallMillis};
+use crate::limits::LIST_ROWS_MAX;
+use crate::wire::{fixed, frame, open, required, v1};
+
+/// Objects read at once.
+const OBJECT_ROWS: usize = 128;
+/// Objects and collections after which a page ends: some tens of milliseconds.
+const SEEN_MAX: usize = 8 * LIST_ROWS_MAX;
+
+/// What a key goes back to.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Point {
+    /// What it was at this catalog time. Older versions that were deleted since come back, too.
+    Time(WallMillis),
+    /// This version.
+    Version(VersionNumber),
+}
+
+fn timeline(name: &[u8], millis: u64) -> Vec<u8> {
+    Table::Timeline.key(&[name, &millis.to_be_bytes()])
+}
+
+fn is_record(record: &v1::StoredVersion) -> bool {
+    record.seal.as_ref().is_some_and(|seal| !is_disposable(&seal.media_type))
+}
+
+/// Why a catalog with this version of commands in force cannot tell what it was at `time`; `None` when it can.
+pub fn unknown(view: &dyn View, format: u32, time: WallMillis) -> Result<Option<Rejection>, Error> {
+    if format < HISTORY_VERSION {
+        return Ok(Some(Rejection::UpgradePending { needed: HISTORY_VERSION, present: format }));
+    }
+    let since = WallMillis(state(view)?.history_millis);
+    let text = || format!("this cluster has kept its past since {}, when it was upgraded", Date(since));
+    Ok((time < since).then(|| Rejection::NotAllowed(text())))
+}
+
+/// The record that was current at `time`. It may have been purged since. `object` must be read before: the view may move.
+fn current_at(
+    view: &dyn View,
+    name: &[u8],
+    object: &v1::ObjectRecord,
+    time: WallMillis,
+) -> Result<Option<v1::StoredVersion>, Error> {
+    let later = view.scan(&timeline(name, time.0.saturating_add(1)), &timeline(name, u64::MAX), 1)?;
+    let record = match later.first() {
+        None => object.live.clone(),
+        Some((_, before)) => read_version(view, name, VersionNumber(u32::from_be_bytes(fixed("version", before)?)))?,
+    };
+    Ok(record.filter(|record| record.time_millis <= time.0))
+}
+
+/// The same, if it can still be read.
+fn shown_at(
+    view: &dyn View,
+    name: &[u8],
+    object: &v1::ObjectRecord,
+    time: WallMillis,
+) -> Result<Option<v1::StoredVersion>, Error> {
+    let record = current_at(view, name, object, time)?.filter(|record| record.deleted.is_none());
+    let highest = |record: &v1::StoredVersion| Some(object.newest).filter(|newest| *newest > record.version);
+    Ok(record.map(|record| v1::StoredVersion { highest: highest(&record), ..record }))
+}
+
+/// Of the versions of a key, the one that comes last in this order is current. One that was restored comes right behind all that were
+/// there then.
+pub(in crate::catalog) fn precedence(record: &v1::StoredVersion) -> (u32, bool, u32) {
+    (record.highest.unwrap_or(record.version), record.highest.is_some(), record.version)
+}
+
+/// [`query::lookup`] as of a time, or of now. What was purged since is absent.
+pub fn lookup(
+    view: &dyn View,
+    key: &ObjectKey,
+    version: Option<VersionNumber>,
+    as_of: Option<WallMillis>,
+) -> Result<Option<SealedInstance>, Error> {
+    let Some(time) = as_of else { return query::lookup(view, key, version) };
+    let name = keys::object_name(key);
+    let record = match version {
+        None => shown_at(view, &name, &read_object(view, &name)?.unwrap_or_default(), time)?,
+        Some(version) if trash::deleted_at(view, &name, version.0)?.is_some_and(|deleted| deleted <= time) => None,
+        Some(version) => {
+            read_version(view, &name, version)?.filter(|it| it.time_millis <= time.0 && it.deleted.is_none())
+        }
+    };
+    record.map(|record| resolve(view, record)).transpose()
+}
+
+/// [`query::list`] as of a time, or of now. What was purged since is absent.
+pub fn list(
+    view: &dyn View,
+    tenant: &Tenant,
+    scope: &Scope,
+    (page_token, rows_max): (&[u8], usize),
+    as_of: Option<WallMillis>,
+) -> Result<Page, Error> {
+    let Some(time) = as_of else { return query::list(view, tenant, scope, page_token, rows_max) };
+    let all = keys::listed(tenant, &Scope::Everything);
+    let buckets = keys::first_bucket(tenant);
+    match scope {
+        Scope::Studies => collections(view, (all.0, buckets), (page_token, rows_max), time),
+        Scope::Buckets => collections(view, (buckets, all.1), (page_token, rows_max), time),
+        _ => query::list_of(view, tenant, scope, (page_token, rows_max), |name, it| shown_at(view, name, &it, time)),
+    }
+}
+
+/// The sums of a study or bucket, if none of its versions has changed behind `time`.
+fn unchanged(view: &dyn View, extent: &Extent, time: WallMillis) -> Result<Option<v1::CollectionRecord>, Error> {
+    let Some(collection) = &extent.collection else { return Ok(None) };
+    let sums: Option<v1::CollectionRecord> = read(view, &keys::collection(&extent.tenant, collection))?;
+    Ok(sums.filter(|sums| sums.changed_millis <= time.0))
+}
+
+/// Passes the name and row of each object from `from` on to `each`, until that answers false. Answers the row at which it did.
+fn walk(
+    view: &dyn View,
+    (mut from, to): keys::Range,
+    mut each: impl FnMut(&[u8], v1::ObjectRecord) -> Result<bool, Error>,
+) -> Result<Option<Vec<u8>>, Error> {
+    loop {
+        let rows = view.scan(&from, &to, OBJECT_ROWS)?;
+        let is_end = rows.len() < OBJECT_ROWS;
+        for (key, value) in rows {
+            if !each(&key[1..], open("object record", &value)?)? {
+                return Ok(Some(key));
+            }
+            from = keys::after(key);
+        }
+        if is_end {
+            return Ok(None);
+        }
+    }
+}
+
+/// The study or bucket of the first object in `range`, with the rows of all its objects. Those rows stay when objects are deleted.
+fn next_extent(view: &dyn View, (from, to): (&[u8], &[u8])) -> Result<Option<(Extent, keys::Range)>, Error> {
+    let Some((key, _)) = view.scan(from, to, 1)?.pop() else { return Ok(None) };
+    let extent = extent(&key[1..])?;
+    let rows = keys::within(keys::object(&name(&extent)));
+    Ok(Some((extent, rows)))
+}
+
+fn collections(
+    view: &dyn View,
+    range: keys::Range,
+    (page_token, rows_max): (&[u8], usize),
+    time: WallMillis,
+) -> Result<Page, Error> {
+    let (mut from, mut page, mut seen) = (query::resume(&range, page_token)?, Page::default(), 0);
+    while let Some((extent, rows)) = next_extent(view, (&from, &range.1))? {
+        from = rows.1.clone();
+        let known = unchanged(view, &extent, time)?;
+        let mut sums = known.unwrap_or_default();
+        if known.is_none() {
+            walk(view, rows, |name, object| {
+                seen += 1;
+                if let Some(seal) = shown_at(view, name, &object, time)?.and_then(|record| record.seal) {
+                    (sums.objects, sums.size_bytes) = (sums.objects + 1, sums.size_bytes + seal.size_bytes);
+                }
+                Ok(true)
+            })?;
+        }
+        // Of what has changed since, nobody knows the entry before. No two such rows may pass for equal content.
+        let changed = LogIndex(known.map_or(u64::MAX - time.0.min(u64::MAX / 2), |known| known.changed_index));
+        let v1::CollectionRecord { objects, size_bytes, .. } = sums;
+        let row = |collection| CollectionRow { collection, objects, size_bytes, changed };
+        page.collections.extend(extent.collection.filter(|_| objects > 0).map(row));
+        seen += 1;
+        if page.collections.len() >= rows_max.clamp(1, LIST_ROWS_MAX) || seen >= SEEN_MAX {
+            page.next_page_token = query::token(&from);
+            break;
+        }
+    }
+    Ok(page)
+}
+
+/// [`query::series_groups`] as of `time`; `None` when the study has not changed since.
+pub fn series_groups(
+    view: &dyn View,
+    tenant: &Tenant,
+    study: &Uid,
+    time: WallMillis,
+) -> Result<Option<Vec<SeriesGroup>>, Error> {
+    let extent = Extent::of_study(tenant, study.clone());
+    if unchanged(view, &extent, time)?.is_some() {
+        return Ok(None);
+    }
+    let mut groups: Vec<SeriesGroup> = Vec::new();
+    walk(view, keys::within(keys::object(&name(&extent))), |name, object| {
+        let Some(record) = shown_at(view, name, &object, time)? else { return Ok(true) };
+        let seal = resolve(view, record)?.seal;
+        let Some(series) = seal.key.series().cloned() else { return Ok(true) };
+        let (size_bytes, of_study, of_series) = (seal.size_bytes, seal.encryption.study, seal.encryption.series);
+        let mut own = groups.iter_mut().rev().take_while(|group| group.series == series);
+        match own.find(|group| group.of_study == of_study && group.of_series == of_series) {
+            Some(group) => (group.instances, group.size_bytes) = (group.instances + 1, group.size_bytes + size_bytes),
+            None => groups.push(SeriesGroup { series, instances: 1, size_bytes, of_study, of_series }),
+        }
+        Ok(true)
+    })?;
+    Ok(Some(groups))
+}
+
+/// A page of the objects in `extent` that are not as they were at `time`.
+///
+/// # Errors
+/// [`Error::PageToken`] when the token is not of this extent.
+pub fn differences(
+    view: &dyn View,
+    extent: &Extent,
+    page_token: &[u8],
+    time: WallMillis,
+) -> Result<v1::DifferencesReply, Error> {
+    let range = keys::within(keys::object(&name(extent)));
+    let (mut from, mut page, mut seen) = (query::resume(&range, page_token)?, v1::DifferencesReply::default(), 0);
+    while let Some((one, rows)) = next_extent(view, (&from, &range.1))? {
+        let mut stopped = None;
+        if unchanged(view, &one, time)?.is_none() {
+            stopped = walk(view, (from, rows.1.clone()), |name, object| {
+                page.differences.extend(difference(view, name, &object, time)?);
+                seen += 1;
+                Ok(page.differences.len() < LIST_ROWS_MAX && seen < SEEN_MAX)
+            })?;
+        }
+        (from, seen) = (rows.1, seen + 1);
+        if let Some(last) = stopped.or_else(|| (seen >= SEEN_MAX && from < range.1).then(|| from.clone())) {
+            page.next_page_token = query::token(&last).into();
+            break;
+        }
+    }
+    Ok(page)
+}
+
+fn difference(
+    view: &dyn View,
+    name: &[u8],
+    object: &v1::ObjectRecord,
+    time: WallMillis,
+) -> Result<Option<v1::Difference>, Error> {
+    let then = current_at(view, name, object, time)?;
+    let Some(record) = then.as_ref().or(object.live.as_ref()).filter(|record| is_record(record)) else {
+        return Ok(None);
+    };
+    let seal = required("seal", record.seal.as_ref())?;
+    let difference = v1::Difference {
+        key: seal.key.clone(),
+        then: then.as_ref().map(|then| then.version),
+        now: object.live.as_ref().map(|live| live.version),
+        trashed: deleted_since(view, name, time)?.len() as u64,
+        purged: record.deleted.is_some(),
+        size_bytes: seal.size_bytes,
+        correction: seal.media_type == CORRECTION,
+    };
+    Ok(Some(difference).filter(|it| it.then != it.now || (it.trashed > 0 && it.then.is_some())))
+}
+
+/// Versions that were stored at `time`, and are in the trash now.
+fn deleted_since(view: &dyn View, name: &[u8], time: WallMillis) -> Result<Vec<Trashed>, Error> {
+    let mut all = Vec::new();
+    for one in Trashed::of_object(view, name)?.into_iter().filter(|one| one.deleted_millis > time.0) {
+        let record = read_version(view, name, one.version)?;
+        all.extend(record.filter(|record| record.time_millis <= time.0).map(|_| one));
+    }
+    Ok(all)
+}
+
+/// The past is kept from now on. A catalog that never held anything has none that could be missing.
+pub(super) fn begin(overlay: &mut Overlay<'_>, at: At<'_>) -> Result<(), Error> {
+    if within(overlay, keys::all_objects().0, 1)?.is_empty() {
+        return Ok(());
+    }
+    change_state(overlay, |state| state.history_millis = at.time.0)
+}
+
+impl Machine {
+    /// Notes in the timeline that `after` takes the place of `before` as the current version, at `time`. Of several changes in one
+    /// millisecond the first counts.
+    pub(in crate::catalog) fn note_change(
+        &self,
+        overlay: &mut Overlay<'_>,
+        (name, time): (&[u8], WallMillis),
+        before: &v1::ObjectRecord,
+        after: Option<&v1::StoredVersion>,
+    ) -> Result<(), Error> {
+        let version = |record: Option<&v1::StoredVersion>| record.map_or(0, |record| record.version);
+        let (row, was) = (timeline(name, time.0), version(before.live.as_ref()));
+        let counts = before.newest > 0 && was != version(after) && before.live.iter().chain(after).any(is_record);
+        if self.has_history() && counts && overlay.get(&row)?.is_none() {
+            overlay.put(row, was.to_be_bytes().to_vec());
+        }
+        Ok(())
+    }
+
+    /// Makes an earlier version of `key` the current one. A key that was absent then is left as it is.
+    pub(super) fn revert(
+        &mut self,
+        overlay: &mut Overlay<'_>,
+        at: At<'_>,
+        key: &ObjectKey,
+        to: Point,
+    ) -> Result<(), Stop> {
+        if self.staged.contains_key(key) {
+            return Err(Rejection::Unsettled.into());
+        }
+        let name = keys::object_name(key);
+        let object = read_object(overlay, &name)?.ok_or_else(|| Rejection::NotFound(key.to_string()))?;
+        let (wanted, mut deleted) = match to {
+            Point::Version(version) => {
+                let absent = || Rejection::NotFound(format!("version {version} of {key}"));
+                (read_version(overlay, &name, version)?.ok_or_else(absent)?, Vec::new())
+            }
+            Point::Time(time) => {
+                unknown(overlay, HISTORY_VERSION, time)?.map_or(Ok(()), Err)?;
+                let Some(wanted) = current_at(overlay, &name, &object, time)? else { return Ok(()) };
+                (wanted, deleted_since(overlay, &name, time)?)
+            }
+        };
+        let version = VersionNumber(wanted.version);
+        if wanted.deleted.is_some() {
+            return Err(Rejection::NotFound(format!("version {version} of {key}, which was purged,")).into());
+        }
+        deleted.retain(|one| one.version != version);
+        deleted.extend(Trashed::of_object(overlay, &name)?.into_iter().filter(|one| one.version == version));
+        let is_current = object.live.as_ref().is_some_and(|live| live.version == version.0);
+        if is_current && deleted.is_empty() {
+            return Ok(());
+        }
+        for one in &deleted {
+            one.take(overlay)?;
+            self.append(overlay, at, Event::of_version("restore", key, one.version));
+        }
+        if !is_current && deleted.iter().all(|one| one.version != version) {
+            self.append(overlay, at, Event::of_version("restore", key, version));
+        }
+        if let Some(live) = object.live.clone() {
+            overlay.put(
+                keys::version(&name, VersionNumber(live.version)),
+                frame(&v1::StoredVersion { highest: None, ..live }),
+            );
+        }
+        overlay.delete(keys::version(&name, version));
+        keep::note_grown(overlay, at, &Extent::of(key));
+        let highest = Some(object.newest).filter(|newest| *newest > version.0);
+        Ok(self.set_current(overlay, at, key, &object, Some(v1::StoredVersion { highest, ..wanted }))?)
+    }
+}
