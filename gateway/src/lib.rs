@@ -25,3 +25,4 @@ pub mod ops;
 pub mod syntax;
 pub mod tls;
 pub mod web;
+pub mod zip;

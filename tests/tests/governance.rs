@@ -1,43 +1,10 @@
 //! Access, audit and retention at every door, before programs of others: an OpenID provider, pynetdicom, gRPC for Python and rsyslog.
 //! What each test does is in `tools/governance.py`.
 
-use std::{
-    path::{Path, PathBuf},
-    process::Command,
-    sync::OnceLock,
-};
-
-use pacsvault_harness::{Gateway, free_ports, output};
-use pacsvault_testkit::{Bed, bed::bin_dir, python, skip};
-
-const TMP: &str = env!("CARGO_TARGET_TMPDIR");
-const PACKAGES: [&str; 8] = [
-    "oidc-provider-mock==0.3.4",
-    "authlib==1.6.*",
-    "pynetdicom==3.*",
-    "pydicom==3.*",
-    "cryptography",
-    "grpcio",
-    "grpcio-health-checking",
-    "grpcio-reflection",
-];
+use pacsvault_testkit::judged_at_doors;
 
 fn judged(part: &str) -> anyhow::Result<()> {
-    static PYTHON: OnceLock<anyhow::Result<PathBuf>> = OnceLock::new();
-    let python = PYTHON.get_or_init(|| python(TMP, "governance", &PACKAGES)).as_ref();
-    let Ok(python) = python.inspect_err(|error| skip("access, audit and retention", &format!("{error:#}"))) else {
-        return Ok(());
-    };
-    Bed::running(TMP, 3, 2)?.run(|bed| {
-        let (cluster, port) = (&bed.cluster, free_ports(1)?[0]);
-        let peer = format!("[[peers]]\ntitle = \"PEER\"\naddress = \"127.0.0.1:{port}\"\n");
-        let _gateway = Gateway::start(cluster, "gateway", "others = [\"store\", \"query\", \"retrieve\"]", &peer)?;
-        let mut judge = Command::new(python);
-        judge.arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/tools/governance.py")).arg(part);
-        judge.arg(bin_dir()?).arg(&cluster.dir).args(cluster.pids().iter().map(u32::to_string));
-        eprint!("{}", output(&mut judge)?);
-        Ok(())
-    })
+    judged_at_doors(env!("CARGO_TARGET_TMPDIR"), "governance", part, 2)
 }
 
 #[test]

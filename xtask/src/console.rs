@@ -68,9 +68,9 @@ pub fn run(options: &Options) -> anyhow::Result<()> {
     let mut browser = Browser::start(program, &dir, &ops)?;
     let pictures = options.pictures.then(|| tools::root().join("docs/images"));
     look(&mut browser, &mut cluster, pictures.as_deref())?;
-    browse(&mut browser, &cluster)?;
+    browse(&mut browser, &cluster, pictures.as_deref())?;
     browser.end()?;
-    println!("console and study browser show, answer and follow; no script failed, nothing was forbidden");
+    println!("console, study browser and share show, answer and follow; no script failed, nothing was forbidden");
     Ok(())
 }
 
@@ -114,7 +114,7 @@ fn look(browser: &mut Browser, cluster: &mut Cluster, pictures: Option<&Path>) -
 }
 
 /// Somebody looks for a patient at a gateway, and through the images, while the site is still away.
-fn browse(browser: &mut Browser, cluster: &Cluster) -> anyhow::Result<()> {
+fn browse(browser: &mut Browser, cluster: &Cluster, pictures: Option<&Path>) -> anyhow::Result<()> {
     let gateway = Gateway::start(cluster, "gateway", "", "")?;
     gateway.web.trim_start_matches("http://").clone_into(&mut browser.address);
     browser.open("/")?;
@@ -140,7 +140,40 @@ fn browse(browser: &mut Browser, cluster: &Cluster) -> anyhow::Result<()> {
         ensure!(began.elapsed() < SHOWN_WITHIN, "the image has one colour");
         thread::sleep(Duration::from_millis(50));
     }
-    browser.fits("browser")
+    browser.fits("browser")?;
+    visit(browser, cluster, &gateway, pictures)
+}
+
+/// A consultant opens a link and downloads the study. The link is revoked while the page is open.
+fn visit(browser: &mut Browser, cluster: &Cluster, gateway: &Gateway, pictures: Option<&Path>) -> anyhow::Result<()> {
+    let create =
+        ["share", "create", STUDY, "--to", "Dr. Weber", "--download", "--code", "--json", "--gateway", &gateway.web];
+    let made: Value = serde_json::from_str(&tools::output(cluster.client().args(create))?)?;
+    browser.open(made["link"].as_str().context("a link")?.trim_start_matches(&gateway.web))?;
+    browser.until("Enter the code")?;
+    browser.call("Input.insertText", &json!({"text": "1234"}))?;
+    browser.press("Enter")?;
+    browser.until("That does not open it")?;
+    browser.fits("share-code")?;
+    browser.run("document.querySelector('#code').select()")?;
+    browser.call("Input.insertText", &json!({"text": made["code"]}))?;
+    browser.press("Enter")?;
+    browser.until("Phantom, Demo")?;
+    browser.until("31 / 60")?;
+    browser.click("#on")?;
+    browser.until("32 / 60")?;
+    browser.until(" W ")?;
+    let saved = cluster.dir.join("downloads");
+    browser.call("Browser.setDownloadBehavior", &json!({"behavior": "allow", "downloadPath": saved}))?;
+    browser.click("#save")?;
+    cluster.until(SHOWN_WITHIN, "the download", || {
+        Ok(fs::read_dir(&saved).into_iter().flatten().flatten().any(|it| it.path().extension() == Some("zip".as_ref())))
+    })?;
+    browser.fits("share")?;
+    pictures.map_or(Ok(()), |dir| browser.shoot(&dir.join("share.png"), WIDTHS[1], false))?;
+    tools::output(cluster.client().args(["share", "revoke", "--study", STUDY]))?;
+    browser.until("This link does not open")?;
+    browser.fits("share-closed")
 }
 
 struct Browser {

@@ -6,6 +6,7 @@ mod healing;
 mod keys;
 mod measure;
 mod members;
+pub mod share;
 mod values;
 
 use std::path::PathBuf;

@@ -83,6 +83,8 @@ impl Cluster {
         // The volume's own faults say nothing against its node.
         let of_volume = fault.code.starts_with("PV-VOLUME-");
         match fault.class {
+            // That is about who asks: a link that has ended must not steer the writes of its gateway.
+            _ if fault.is_denial() => {}
             Class::Retry | Class::Unknown if !of_volume => {
                 if self.known().suspects.nodes.insert(node.id) {
                     tracing::info!(node = %node.name, code = fault.code, reason = %fault, "node does not answer; writing around it");

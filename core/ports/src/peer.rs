@@ -567,6 +567,12 @@ calls! {
         /// See `governance.proto`.
         PlaceHold(Box<v1::PlaceHoldRequest>) => Box<v1::PlaceHoldReply>,
         /// See `governance.proto`.
+        CreateShare(Box<v1::CreateShareRequest>) => Box<v1::ShareSummary>,
+        /// See `governance.proto`.
+        ListShares(Box<v1::ListSharesRequest>) => Box<v1::ListSharesReply>,
+        /// See `governance.proto`.
+        OpenShare(Box<v1::OpenShareRequest>) => Box<v1::ShareSummary>,
+        /// See `governance.proto`.
         Emergency(Box<v1::EmergencyRequest>) => Box<v1::EmergencyReply>,
         /// See `governance.proto`.
         Remains(Box<v1::RemainsRequest>) => Box<v1::RemainsReply>,
@@ -599,6 +605,8 @@ impl Request {
                     | Self::Access(_)
                     | Self::Overview(_)
                     | Self::Explain(_)
+                    | Self::ListShares(_)
+                    | Self::OpenShare(_)
                     | Self::Differences(_)
                     | Self::Audit(_)
                     | Self::Remains(_)

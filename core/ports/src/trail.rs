@@ -34,7 +34,7 @@ pub struct Actor {
     pub principal: Option<Principal>,
     /// The system at a door, such as `ae/CT1`.
     pub door: String,
-    /// A person's token.
+    /// A person's token, or the secret of a share.
     pub token: String,
     /// One of [`pacsvault_model::policy::PURPOSES`].
     pub purpose: String,

@@ -86,12 +86,15 @@ pub enum Method {
     Differences,
     Audit,
     PlaceHold,
+    CreateShare,
+    ListShares,
+    OpenShare,
     Emergency,
     Remains,
 }
 
 /// Path, method, kind for authorization, lane.
-const METHODS: [(&str, Method, Kind, Lane); 34] = [
+const METHODS: [(&str, Method, Kind, Lane); 37] = [
     ("/pacsvault.v1.Shards/PutShard", Method::PutShard, Kind::Shards, Lane::Bulk),
     ("/pacsvault.v1.Shards/GetShard", Method::GetShard, Kind::Shards, Lane::Bulk),
     ("/pacsvault.v1.Consensus/Raft", Method::Raft, Kind::Consensus, Lane::Consensus),
@@ -125,6 +128,9 @@ const METHODS: [(&str, Method, Kind, Lane); 34] = [
     ("/pacsvault.v1.Governance/Differences", Method::Differences, Kind::Governance, Lane::Control),
     ("/pacsvault.v1.Governance/Audit", Method::Audit, Kind::Governance, Lane::Control),
     ("/pacsvault.v1.Governance/PlaceHold", Method::PlaceHold, Kind::Governance, Lane::Control),
+    ("/pacsvault.v1.Governance/CreateShare", Method::CreateShare, Kind::Governance, Lane::Control),
+    ("/pacsvault.v1.Governance/ListShares", Method::ListShares, Kind::Governance, Lane::Control),
+    ("/pacsvault.v1.Governance/OpenShare", Method::OpenShare, Kind::Governance, Lane::Control),
     ("/pacsvault.v1.Governance/Emergency", Method::Emergency, Kind::Governance, Lane::Control),
     ("/pacsvault.v1.Governance/Remains", Method::Remains, Kind::Governance, Lane::Control),
 ];
@@ -220,6 +226,9 @@ pub fn encode_request(request: Request) -> Result<(Method, Payload), Fault> {
         Request::Differences(it) => (Method::Differences, Payload::of(it)),
         Request::Audit(it) => (Method::Audit, Payload::of(it)),
         Request::PlaceHold(it) => (Method::PlaceHold, Payload::of(it)),
+        Request::CreateShare(it) => (Method::CreateShare, Payload::of(it)),
+        Request::ListShares(it) => (Method::ListShares, Payload::of(it)),
+        Request::OpenShare(it) => (Method::OpenShare, Payload::of(it)),
         Request::Emergency(it) => (Method::Emergency, Payload::of(it)),
         Request::Remains(it) => (Method::Remains, Payload::of(it)),
         other => {
@@ -284,6 +293,9 @@ pub fn decode_request(method: Method, caller: &Principal, frames: Frames) -> Par
         Method::Differences => Request::Differences(read(frames)?),
         Method::Audit => Request::Audit(read(frames)?),
         Method::PlaceHold => Request::PlaceHold(read(frames)?),
+        Method::CreateShare => Request::CreateShare(read(frames)?),
+        Method::ListShares => Request::ListShares(read(frames)?),
+        Method::OpenShare => Request::OpenShare(read(frames)?),
         Method::Emergency => Request::Emergency(read(frames)?),
         Method::Remains => Request::Remains(read(frames)?),
     })
@@ -330,6 +342,9 @@ pub fn encode_reply(reply: &Reply) -> Result<Payload, Fault> {
         Reply::Differences(it) => Payload::of(it),
         Reply::Audit(it) => Payload::of(it),
         Reply::PlaceHold(it) => Payload::of(it),
+        Reply::CreateShare(it) => Payload::of(it),
+        Reply::ListShares(it) => Payload::of(it),
+        Reply::OpenShare(it) => Payload::of(it),
         Reply::Emergency(it) => Payload::of(it),
         Reply::Remains(it) => Payload::of(it),
         other => return Err(Fault::new(Class::Bug, "PV-BUG", format!("{other:?} does not travel"))),
@@ -382,6 +397,9 @@ fn parse_reply(method: Method, frames: Frames) -> Parsed<Reply> {
         Method::Differences => Reply::Differences(read(frames)?),
         Method::Audit => Reply::Audit(read(frames)?),
         Method::PlaceHold => Reply::PlaceHold(read(frames)?),
+        Method::CreateShare => Reply::CreateShare(read(frames)?),
+        Method::ListShares => Reply::ListShares(read(frames)?),
+        Method::OpenShare => Reply::OpenShare(read(frames)?),
         Method::Emergency => Reply::Emergency(read(frames)?),
         Method::Remains => Reply::Remains(read(frames)?),
     })

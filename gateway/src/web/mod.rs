@@ -1,9 +1,9 @@
 //! DICOMweb and the study browser (`SPEC: PS3.18`), under `/dicom-web`.
 //!
 //! `media` reads what clients accept, `multipart` writes answers of several parts. `store` is STOW-RS, `search` QIDO-RS, `retrieve` WADO-RS,
-//! `pages` the browser, `people` whom it is all done for.
+//! `pages` the browser, `people` whom it is all done for. `share` is a door of its own, for the holders of links.
 //!
-//! **Invariants.** Nobody is answered whom neither [`Gate`] nor the vault knows, besides the page to sign in. An answer that breaks off is cut off, never
+//! **Invariants.** Nobody is answered whom neither [`Gate`] nor the vault knows, besides fixed pages. An answer that breaks off is cut off, never
 //! ended as if it were whole.
 
 mod media;
@@ -12,6 +12,7 @@ mod pages;
 mod people;
 mod retrieve;
 mod search;
+mod share;
 mod store;
 
 use std::{
@@ -171,6 +172,7 @@ async fn admit(State(shared): State<Shared>, request: Request, next: Next) -> Re
         Failure::new(StatusCode::FORBIDDEN, why).into_response()
     } else {
         match shared.gate.actor("web", from, request.headers(), wall_now()) {
+            _ if path.starts_with(share::PATH) => next.run(request).await,
             _ if path.starts_with("/sign-") || path.starts_with("/assets/") => next.run(request).await,
             Ok(actor) => people::serve(&shared, actor, request, next).await,
             Err(Refusal::NoToken) if is_get && path == "/" => pages::sign_in_page(),
@@ -207,7 +209,11 @@ pub async fn serve(gateway: Arc<Gateway>, listener: TcpListener, web: Web) -> an
     }
     let shared = Shared { gateway: gateway.clone(), gate, origins: web.origins.clone().into() };
     let admitted = middleware::from_fn_with_state(shared.clone(), admit);
-    let routes = routes().layer(DefaultBodyLimit::max(FORM_BYTES_MAX)).layer(admitted).with_state(shared);
+    let routes = routes()
+        .merge(share::routes(&shared))
+        .layer(DefaultBodyLimit::max(FORM_BYTES_MAX))
+        .layer(admitted)
+        .with_state(shared);
     let mut stopped = std::pin::pin!(gateway.stopped());
     let (ending, port) = (GracefulShutdown::new(), listener.local_addr()?.port());
     let mut lobby = Lobby::new(listener);

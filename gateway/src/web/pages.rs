@@ -19,7 +19,9 @@ use super::{Failure, Shared};
 /// Scripts, styles and pictures come from this very gateway; nobody frames a page.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' blob: data:; connect-src 'self'; \
                       form-action 'self'; base-uri 'none'; frame-ancestors 'none'";
-const ASSETS: [(&str, &str, &str); 2] = [
+const ASSETS: [(&str, &str, &str); 4] = [
+    ("viewer.js", "text/javascript", include_str!("assets/viewer.js")),
+    ("share.js", "text/javascript", include_str!("assets/share.js")),
     ("browser.js", "text/javascript", include_str!("assets/browser.js")),
     ("browser.css", "text/css", include_str!("assets/browser.css")),
 ];
@@ -34,7 +36,8 @@ pub fn refused(form: &str, fault: Fault) -> Response {
     (Failure::from(fault).status, page).into_response()
 }
 
-fn page(text: impl IntoResponse) -> Response {
+/// A page that loads nothing from elsewhere.
+pub fn page(text: impl IntoResponse) -> Response {
     ([(header::CONTENT_SECURITY_POLICY, POLICY)], Html(text)).into_response()
 }
 

@@ -40,6 +40,11 @@ impl hyper::body::Body for OnTrail {
     }
 }
 
+/// Makes an answer on `trail`, and sends it on that, too.
+pub async fn on_trail(trail: Trail, answer: impl Future<Output = Response>) -> Response {
+    trail.clone().follow(answer).await.map(|body| Body::new(OnTrail(trail, body)))
+}
+
 /// Answers a request for `actor`. A token is shown to the vault first: until then its bearer is a stranger.
 pub async fn serve(shared: &Shared, actor: Actor, request: Request, next: Next) -> Response {
     let (has_token, is_page) = (!actor.token.is_empty(), request.uri().path() == "/");
@@ -57,7 +62,7 @@ pub async fn serve(shared: &Shared, actor: Actor, request: Request, next: Next) 
         request.extensions().get().into_iter().for_each(Pass::admit);
         next.run(request).await
     };
-    trail.clone().follow(served).await.map(|body| Body::new(OnTrail(trail, body)))
+    on_trail(trail, served).await
 }
 
 /// Sends a browser to the provider, and takes it back.

@@ -45,7 +45,7 @@ const CLASS: u32 = 0x0008_0016;
 const FRAME_COUNT: u32 = 0x0028_0008;
 const DICOM: &str = "application/dicom";
 /// Images that are read ahead of the one that goes out.
-const AHEAD: usize = 3;
+pub const AHEAD: usize = 3;
 /// Frames read at once.
 const FRAMES_AT_ONCE: usize = 8;
 /// Most frames of one request.
@@ -132,7 +132,7 @@ fn is_mixed(instances: &[SealedInstance], correction: &[Attribute]) -> bool {
 }
 
 /// A file, as it is stored or in the syntax that was asked for.
-async fn file_part(
+pub async fn file_part(
     shared: Shared,
     sealed: SealedInstance,
     base: String,

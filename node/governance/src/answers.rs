@@ -138,9 +138,10 @@ impl Asking<'_> {
         reply.await
     }
 
-    fn sealed_reason(&self, tenant: &Tenant, reason: &str) -> Result<Bytes, Error> {
+    /// Free text of the request's `field`, encrypted.
+    pub(crate) fn sealed_line(&self, field: &str, tenant: &Tenant, reason: &str) -> Result<Bytes, Error> {
         if reason.trim().is_empty() || reason.len() > REASON_BYTES_MAX || reason.contains(char::is_control) {
-            return Err(Invalid::new("reason", format!("must be one line of 1 to {REASON_BYTES_MAX} bytes")).into());
+            return Err(Invalid::new(field, format!("must be one line of 1 to {REASON_BYTES_MAX} bytes")).into());
         }
         let parts = &self.governance.parts;
         let random = u128::from(parts.env.random()) << 64 | u128::from(parts.env.random());
@@ -151,8 +152,11 @@ impl Asking<'_> {
         let extent: Extent = text("extent", &asked.extent)?;
         self.require(Need::CURATE.to("hold"), Some(&extent)).await?;
         check_label("name", &asked.name)?;
-        let reason =
-            if asked.reason.is_empty() { Bytes::new() } else { self.sealed_reason(&extent.tenant, &asked.reason)? };
+        let reason = if asked.reason.is_empty() {
+            Bytes::new()
+        } else {
+            self.sealed_line("reason", &extent.tenant, &asked.reason)?
+        };
         self.governance.propose(self.origin()?, vec![Govern::Hold(extent, asked.name, reason).into()]).await?;
         Ok(v1::PlaceHoldReply {})
     }
@@ -163,7 +167,7 @@ impl Asking<'_> {
         if self.origin()?.proven() != self.asker.subject() {
             return Err(denied("emergency access is for somebody who has signed in"));
         }
-        let reason = self.sealed_reason(&tenant, &asked.reason)?;
+        let reason = self.sealed_line("reason", &tenant, &asked.reason)?;
         // Behind a backlog the studies that are known are better than none.
         governance.catch_up(&tenant).await?;
         let found = governance.patient(&tenant, &asked.patient);

@@ -44,6 +44,8 @@ fn source(command: &Command) -> Source {
         | Govern::Resume(_)
         | Govern::Request(_)
         | Govern::Approve(_) => Source::AtLeader,
+        Govern::Share(_) => Source::Node,
+        Govern::Unshare(..) => Source::Anybody,
         Govern::Tick(..) => Source::Nobody,
     }
 }
@@ -136,6 +138,7 @@ impl Asking<'_> {
                 Govern::Revert(key, _) => (Need::CURATE.to("restore"), Some(Extent::of(key))),
                 Govern::Purge(extent) => (Need::CONTROL.to("purge"), Some(extent.clone())),
                 Govern::Resume(tenant) => (Need::CONTROL.to("resume-deleting"), Some(Extent::all(tenant))),
+                Govern::Unshare(study, _) => (Need::CURATE.to("unshare"), Some(study.clone())),
                 Govern::Request(commands) => {
                     approval::check(commands).map_err(|why| rejected(&why))?;
                     return commands.iter().try_for_each(|command| self.needs(command, needs));

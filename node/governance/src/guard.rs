@@ -1,7 +1,8 @@
 //! Each request: who asks, whether they may, and the record of it.
 //!
 //! **Invariants.** A request that is not named here needs the role operator for the whole cluster. Shards carry no tenant: they are asked for
-//! by ids that only the catalog tells, so the record is made where it does.
+//! by ids that only the catalog tells, so the record is made where it does. A request with the secret of a share is answered by
+//! [`crate::share`] alone, but for the layout.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -10,7 +11,7 @@ use pacsvault_model::{
         command::Attribute,
         govern::{Accessed, Govern, access, keep, log},
     },
-    ids::{Collection, Extent, Tenant, Uid},
+    ids::{Collection, Digest, Extent, Tenant, Uid},
     origin::{Origin, Principal},
     policy::{Asker, DOORS, Denial, Need, PURPOSES, Within, check_subject, step_up_s},
     wire::{Invalid, v1},
@@ -22,7 +23,7 @@ use pacsvault_ports::{
     trail::{Actor, Trail, current_actor},
 };
 
-use crate::{Error, Governance, denied};
+use crate::{Error, Governance, denied, share::is_share};
 
 /// How long a refusal waits for a newer policy, and then for its record.
 const REFUSE_WITHIN: Duration = Duration::from_secs(1);
@@ -35,7 +36,9 @@ pub struct Guard(pub Arc<Governance>);
 
 impl Service for Guard {
     fn handle(&self, caller: Principal, request: Request) -> BoxFuture<'static, Result<Reply, Fault>> {
+        let actor = current_actor();
         let need = match (&request, &caller) {
+            _ if actor.as_deref().is_some_and(is_share) => None,
             (Request::Raft(_) | Request::Heartbeat(_) | Request::ReadIndex, Principal::Node(_)) => Some(Need::STATUS),
             (Request::PutShard(_), _) => Some(Need::STORE),
             (Request::GetShard(_), caller) if self.0.is_in_touch() || matches!(caller, Principal::Node(_)) => {
@@ -48,7 +51,7 @@ impl Service for Guard {
         if need.is_some_and(|need| self.0.policy().decide(&alone, need, Within::Anywhere).is_ok()) {
             return self.0.parts.service.handle(alone.principal, request);
         }
-        let (governance, actor) = (self.0.clone(), current_actor());
+        let governance = self.0.clone();
         // What the node asks of others for this, it asks for itself.
         Box::pin(Trail::current().acting(None).follow(async move {
             governance.answer(alone.principal, actor, request).await.map_err(|Error(fault)| fault)
@@ -73,6 +76,10 @@ pub(crate) struct Asking<'a> {
 
 impl Governance {
     async fn answer(&self, caller: Principal, mut actor: Option<Arc<Actor>>, request: Request) -> Result<Reply, Error> {
+        if let Some(actor) = actor.as_deref().filter(|actor| is_share(actor) && !matches!(request, Request::Layout(_)))
+        {
+            return Box::pin(self.answer_link(caller, actor, request)).await;
+        }
         match &request {
             Request::Lookup(_)
             | Request::List(_)
@@ -86,12 +93,21 @@ impl Governance {
             Request::Overview(_) | Request::Explain(_) | Request::Audit(_) => self.confirm().await?,
             Request::Differences(_) => self.confirm().await?,
             Request::PlaceHold(_) | Request::Emergency(_) | Request::Remains(_) => self.confirm().await?,
+            Request::CreateShare(_) | Request::ListShares(_) => self.confirm().await?,
             Request::Access(_) => {}
             Request::Layout(_) | Request::PutShard(_) => actor = None,
             _ => actor = actor.filter(|_| !matches!(caller, Principal::Node(_))),
         }
         let asker = self.identify(&caller, actor.as_deref()).await?;
         Asking { governance: self, caller, asker, actor }.answer(request).await
+    }
+
+    /// Answers an `actor` who shows the secret of a share.
+    async fn answer_link(&self, caller: Principal, actor: &Actor, request: Request) -> Result<Reply, Error> {
+        self.check_in_touch(&caller, true, &request).await?;
+        let asker = self.identify(&caller, Some(&Actor { token: String::new(), ..actor.clone() })).await?;
+        let asking = Asking { governance: self, caller, asker, actor: None };
+        asking.answer_share(Digest::of(actor.token.as_bytes()), request).await
     }
 
     fn is_in_touch(&self) -> bool {
@@ -183,6 +199,9 @@ impl Asking<'_> {
             Request::Differences(it) => return Ok(Reply::Differences(Box::pin(self.differences(*it)).await?.into())),
             Request::Audit(it) => return Ok(Reply::Audit(Box::pin(self.audit(*it)).await?.into())),
             Request::PlaceHold(it) => return Ok(Reply::PlaceHold(Box::pin(self.place_hold(*it)).await?.into())),
+            Request::CreateShare(it) => return Ok(Reply::CreateShare(Box::pin(self.create_share(*it)).await?.into())),
+            Request::ListShares(it) => return Ok(Reply::ListShares(Box::pin(self.list_shares(*it)).await?.into())),
+            Request::OpenShare(_) => return Err(denied("this needs the secret of a share")),
             Request::Emergency(it) => return Ok(Reply::Emergency(Box::pin(self.emergency(*it)).await?.into())),
             Request::Remains(it) => return Ok(Reply::Remains(Box::pin(self.remains(*it)).await?.into())),
             Request::Layout(_) => self.require_admitted().await?,
@@ -231,10 +250,7 @@ impl Asking<'_> {
         self.catch_up().await;
         let policy = self.governance.policy();
         let Err(denial) = policy.decide(&self.asker, need, within) else { return Ok(()) };
-        if self.governance.may_record_refusal() {
-            let refused = Accessed { refused: true, ..self.accessed(need.action, about.cloned()) };
-            let _ = timeout(self.governance.parts.env.as_ref(), REFUSE_WITHIN, self.record(refused)).await;
-        }
+        self.record_refusal(self.accessed(need.action, about.cloned())).await;
         let roles = need.roles.join(" or ");
         Err(match (denial, within) {
             (Denial::Revoked(subject), _) => denied(format!("{subject} is revoked")),
@@ -262,6 +278,19 @@ impl Asking<'_> {
                 Fault::new(Class::Reject, "PV-STEP-UP", text).into()
             }
         })
+    }
+
+    /// Records that this was refused, unless that takes long or too much is refused now.
+    pub async fn record_refusal(&self, accessed: Accessed) {
+        let (governance, refused) = (self.governance, Accessed { refused: true, ..accessed });
+        let is_new = || {
+            let missing = log::unrecorded(governance.view()?.as_ref(), &self.origin()?, &refused, governance.now()?)?;
+            Ok::<_, Error>(!missing.is_empty())
+        };
+        // What has its record takes no turn: whoever repeats it would keep others' refusals out of the log.
+        if is_new().unwrap_or(true) && governance.may_record_refusal() {
+            let _ = timeout(self.governance.parts.env.as_ref(), REFUSE_WITHIN, self.record(refused)).await;
+        }
     }
 
     pub fn accessed(&self, action: &str, extents: impl IntoIterator<Item = Extent>) -> Accessed {
@@ -372,7 +401,7 @@ impl Asking<'_> {
     }
 }
 
-fn collection_of(scope: &Scope) -> Option<Collection> {
+pub(crate) fn collection_of(scope: &Scope) -> Option<Collection> {
     match scope {
         Scope::Study(study) | Scope::Series(study, _) => Some(Collection::Study(study.clone())),
         Scope::Bucket { bucket, .. } => Some(Collection::Bucket(bucket.clone())),

@@ -163,6 +163,12 @@ fn pseudonyms(keyring: &Keyring, study: &Extent, series: &[Facts]) -> BTreeSet<B
     series.iter().filter_map(label).map(|label| raw(&keyring.pseudonym(&study.tenant, &label))).collect()
 }
 
+/// Pseudonyms of whom the images of a study show now.
+pub(crate) fn shown(view: &dyn View, keyring: &Keyring, study: &Extent) -> Result<Vec<Bytes>, Error> {
+    let [now, _] = facts(view, keyring, study)?;
+    Ok(pseudonyms(keyring, study, &now).into_iter().collect())
+}
+
 /// All that `rules` say of a study. One that is deleted stays as it was known: its correction is gone, too.
 pub(crate) fn assess(
     view: &dyn View,

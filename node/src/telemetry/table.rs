@@ -161,6 +161,11 @@ pub const SECTIONS: &[Section] = &[
                 &["member"],
                 "How far a member's clock is ahead of the others, as the leader sees it; 0 on a node that does not lead.",
             ),
+            gauge(
+                "pacsvault_shares",
+                &[],
+                "Shares of all tenants that are neither expired nor revoked. Every node tells the same.",
+            ),
         ],
     },
     Section {

@@ -16,6 +16,7 @@ use std::time::Duration;
 
 pub mod bed;
 pub mod disk;
+mod doors;
 pub mod history;
 pub mod load;
 pub mod operator;
@@ -27,6 +28,7 @@ pub mod scene;
 pub mod session;
 
 pub use bed::Bed;
+pub use doors::judged_at_doors;
 pub use load::{Load, Shape};
 pub use operator::Operator;
 pub use python::python;

@@ -548,5 +548,6 @@ def retention():
     vault("get --study 1.1 --out rotated", cert="gateway-demo")
 
 
-with ENDING:
-    globals()[PART]()
+if __name__ == "__main__":
+    with ENDING:
+        globals()[PART]()

@@ -58,6 +58,9 @@ pub enum Govern {
     /// Legal holds: nothing under one can be deleted
     #[command(subcommand)]
     Hold(Hold),
+    /// Links that open one study to a consultant or a patient
+    #[command(subcommand)]
+    Share(super::share::Share),
     /// What was deleted and can still be restored
     #[command(subcommand)]
     Trash(Trash),

@@ -33,7 +33,7 @@ use crate::{
 };
 
 /// Actions by which somebody learns something of a patient.
-const LOOKING: [&str; 5] = ["search", "list", "read", "export", "emergency"];
+const LOOKING: [&str; 7] = ["search", "list", "read", "export", "emergency", "share", "unshare"];
 /// Rows of one table: a long log is printed in several.
 const TABLE_ROWS: usize = 5_000;
 

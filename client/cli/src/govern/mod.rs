@@ -8,6 +8,7 @@ pub mod keep;
 pub mod login;
 pub mod remove;
 mod restore;
+mod share;
 mod syslog;
 
 use pacsvault_client::Client;
@@ -33,6 +34,7 @@ pub async fn run(context: &Context, command: Govern) -> Result<(), Failure> {
         Govern::AccessReport { patient } => audit::access_report(context, patient).await,
         Govern::Retain(command) => keep::retain(context, command).await,
         Govern::Hold(command) => keep::hold(context, command).await,
+        Govern::Share(command) => share::run(context, command).await,
         Govern::Trash(command) => remove::trash(context, command).await,
         Govern::Restore(args) => restore::run(context, args).await,
         Govern::Approve { digest, yes, decline } => {

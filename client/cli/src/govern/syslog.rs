@@ -219,8 +219,11 @@ fn event(record: &Record, of_study: bool) -> (char, Coded, Option<Coded>) {
         "read-audit" => ('R', (110_101, "Audit Log Used"), None),
         "emergency" => ('E', alert, Some((110_127, "Emergency Override Started"))),
         "set-policy" => ('E', alert, Some((110_129, "Security Configuration"))),
-        "hold" | "release" | "retain" => ('E', alert, Some((110_135, "Object Security Attributes Changed"))),
+        "hold" | "release" | "retain" | "share" | "unshare" => {
+            ('E', alert, Some((110_135, "Object Security Attributes Changed")))
+        }
         "search" | "list" | "explain" if !of_study => ('E', (110_112, "Query"), None),
+        "list-shares" => ('E', (110_112, "Query"), None),
         "store" => ('C', (110_104, "DICOM Instances Transferred"), None),
         "export" => ('R', (110_104, "DICOM Instances Transferred"), None),
         "read" | "search" | "list" | "explain" => ('R', accessed, None),

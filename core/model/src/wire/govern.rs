@@ -37,6 +37,8 @@ impl From<&Govern> for v1::Govern {
             Govern::Emergency(tenant, patient, reason) => {
                 Kind::Emergency(v1::GrantEmergency { tenant: tenant.to_string(), patient: raw(&patient), reason })
             }
+            Govern::Share(share) => Kind::Share((&*share).into()),
+            Govern::Unshare(study, id) => Kind::Unshare(v1::Unshare { extent: study.to_string(), id }),
             Govern::Request(all) => {
                 Kind::Request(v1::Commands { commands: all.iter().map(v1::Command::from).collect() })
             }
@@ -88,6 +90,8 @@ impl TryFrom<v1::Govern> for Govern {
             Kind::Emergency(it) => {
                 Self::Emergency(text("tenant", &it.tenant)?, fixed("patient", &it.patient)?, it.reason)
             }
+            Kind::Share(it) => Self::Share(Box::new(parse("share", Some(it))?)),
+            Kind::Unshare(it) => Self::Unshare(extent(&it.extent)?, it.id),
             Kind::Request(it) => Self::Request(parse_all("commands", it.commands)?),
             Kind::Approve(it) => Self::Approve(Digest(fixed("approve", &it)?)),
             Kind::Decline(it) => Self::Decline(Digest(fixed("decline", &it)?)),

@@ -106,7 +106,7 @@ impl Machine {
         overlay.put(Table::Policy.key(&[]), frame(new.message()));
         self.governed.policy = new;
         self.append(overlay, at, Event::new("set-policy", None, detail));
-        Ok(())
+        Ok(self.unshare_revoked(overlay, at)?)
     }
 
     pub(super) fn emergency(

@@ -3,7 +3,8 @@
 //! **Invariants.** These rules hold for every origin, a node included. Roles are not checked here: tokens do not enter the log.
 //!
 //! [`log`] has the audit log, [`keep`] holds and retention, [`trash`] the two steps of deleting and erasure, [`approval`] the second
-//! person, [`access`] the policy and emergencies, [`past`] what was and the way back, `rows` where it all is stored.
+//! person, [`access`] the policy and emergencies, [`past`] what was and the way back, [`share`] links for people outside, `rows` where it
+//! all is stored.
 
 pub mod access;
 pub mod approval;
@@ -11,6 +12,7 @@ pub mod keep;
 pub mod log;
 pub mod past;
 mod rows;
+pub mod share;
 pub mod trash;
 
 use bytes::Bytes;
@@ -67,6 +69,10 @@ pub enum Govern {
     Resume(Tenant),
     /// Lets the origin read this patient's studies, for an encrypted reason.
     Emergency(Tenant, Pseudonym, Bytes),
+    /// Makes a share.
+    Share(Box<share::Share>),
+    /// Ends the share of this study with this id.
+    Unshare(Extent, String),
     /// Asks for a second person's approval.
     Request(Vec<Command>),
     /// Carries out the request with this digest.
@@ -85,6 +91,7 @@ impl Govern {
         match self {
             Self::Revert(..) => HISTORY_VERSION,
             Self::SetPolicy(policy) => policy.commands_version(),
+            Self::Share(_) | Self::Unshare(..) => HISTORY_VERSION,
             Self::Request(commands) => commands.iter().map(Command::version).fold(GOVERNANCE_VERSION, u32::max),
             Self::Record(_)
             | Self::Retain { .. }
@@ -188,6 +195,8 @@ impl Machine {
             Govern::Erase(extent) => self.erase(overlay, at, extent)?,
             Govern::Resume(tenant) => self.resume(overlay, at, tenant)?,
             Govern::Emergency(tenant, patient, reason) => self.emergency(overlay, at, tenant, patient, reason)?,
+            Govern::Share(share) => self.share(overlay, at, share)?,
+            Govern::Unshare(study, id) => self.unshare(overlay, at, study, id)?,
             Govern::Request(commands) => self.request(overlay, at, commands)?,
             Govern::Approve(digest) => self.approve(overlay, at, *digest)?,
             Govern::Decline(digest) => self.decline(overlay, at, *digest)?,

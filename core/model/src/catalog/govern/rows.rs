@@ -25,6 +25,10 @@ pub(super) enum Table {
     Request = 5,
     /// Tenant, subject: `EmergencyRecord`.
     Emergency = 6,
+    /// Study, id: `ShareRecord`.
+    Share = 21,
+    /// Id of a share: `SharedStudyRecord`.
+    SharedStudy = 22,
     /// Study: `Retention`.
     Retention = 7,
     /// Study: `DueRecord`.

@@ -408,6 +408,7 @@ impl Machine {
             }
         }
         keep::forget(overlay, study)?;
+        super::share::forget(overlay, study)?;
         self.append(overlay, at, Event::new("erase", Some(study.clone()), ""));
         Ok(change_state(overlay, |state| state.purges += 1)?)
     }

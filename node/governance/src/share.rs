@@ -1,0 +1,297 @@
+//! Shares: making and listing them, and all that a request with the secret of one is answered.
+//!
+//! **Invariants.**
+//! - A secret only narrows. The certificate that shows it must be able to read the tenant, and is answered nothing but what is named in
+//!   `Visit::answer`, whatever else it may.
+//! - That is each image that the share [covers](Record::covers) and that is current now as it was then, and the two documents that a
+//!   gateway needs to show them. No search is answered, so no total and no row of a patient can tell of anything else.
+//! - Nothing is shown unless the study shows the patient whom it showed when it was shared, and nobody else. That is looked at after the
+//!   answer was made: a change in between cannot get past it.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use pacsvault_keys::Keyring;
+use pacsvault_model::{
+    catalog::{
+        SealedInstance, View,
+        govern::{
+            Accessed, Govern, keep, past,
+            share::{self, Record, SECRET_PREFIX, Share},
+        },
+        query,
+    },
+    documents::{CORRECTION, SERIES_INDEX},
+    ids::{Date, Digest, Extent, InstanceId, WallMillis},
+    policy::{Asker, Need},
+    wire::{Invalid, text, v1},
+};
+use pacsvault_ports::{
+    peer::{Class, Fault, Freshness, List, Reply, Request, Scope},
+    trail::Actor,
+};
+
+use crate::{
+    Error, Governance, denied,
+    guard::{Asking, collection_of},
+    rules,
+};
+
+/// Shares in one page: each costs a look at its study.
+const PAGE_SHARES: usize = 500;
+
+/// Whether `actor` shows the secret of a share.
+pub(crate) fn is_share(actor: &Actor) -> bool {
+    actor.token.starts_with(SECRET_PREFIX)
+}
+
+/// What a share does now.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum State {
+    Open,
+    /// Its study is deleted, or shows somebody else. It opens again if that is taken back.
+    Suspended,
+    Expired,
+    Revoked,
+}
+
+impl State {
+    /// By its record alone.
+    fn of(record: &Record, now: WallMillis) -> Self {
+        match (record.is_in_force(now), record.revoked_by.is_empty()) {
+            (true, _) => Self::Open,
+            (false, true) => Self::Expired,
+            (false, false) => Self::Revoked,
+        }
+    }
+
+    /// By its study, too.
+    fn with_study(view: &dyn View, keyring: &Keyring, record: &Record, now: WallMillis) -> Result<Self, Error> {
+        let (state, Share { study, patient, .. }) = (Self::of(record, now), &record.share);
+        if state != Self::Open {
+            return Ok(state);
+        }
+        let is_same = keep::objects_in(view, study)? > 0 && rules::shown(view, keyring, study)?.concat() == patient[..];
+        Ok(if is_same { Self::Open } else { Self::Suspended })
+    }
+
+    fn word(self) -> &'static str {
+        match self {
+            Self::Open => "open",
+            Self::Suspended => "suspended",
+            Self::Expired => "expired",
+            Self::Revoked => "revoked",
+        }
+    }
+}
+
+/// Without the recipient.
+fn summary(record: &Record, state: State) -> v1::ShareSummary {
+    v1::ShareSummary {
+        id: record.id(),
+        extent: record.share.study.to_string(),
+        series: record.share.series.iter().map(ToString::to_string).collect(),
+        download: record.share.download,
+        recipient: String::new(),
+        by: record.by.clone(),
+        since_millis: record.since.0,
+        until_millis: record.until().0,
+        state: state.word().to_owned(),
+        revoked_by: record.revoked_by.clone(),
+    }
+}
+
+impl Governance {
+    fn share(&self, digest: Digest) -> Result<Option<Record>, Error> {
+        Ok(share::by_digest(self.view()?.as_ref(), digest)?)
+    }
+}
+
+impl Asking<'_> {
+    pub(crate) async fn create_share(&self, asked: v1::CreateShareRequest) -> Result<v1::ShareSummary, Error> {
+        let v1::CreateShareRequest { extent, digest, recipient, series, download, lasts_ms } = asked;
+        let purpose = self.actor.as_ref().map(|actor| actor.purpose.clone()).unwrap_or_default();
+        let asked = v1::Share { extent, digest, series, download, purpose, lasts_ms, ..v1::Share::default() };
+        let (governance, mut share) = (self.governance, Share::try_from(asked)?);
+        self.require(Need::CURATE.to("share"), Some(&share.study)).await?;
+        share.recipient = self.sealed_line("recipient", &share.study.tenant, &recipient)?;
+        share.patient = self.patient_to_share(&share).await?;
+        let digest = share.digest;
+        governance.propose(self.origin()?, vec![Govern::Share(Box::new(share)).into()]).await?;
+        governance.confirm().await?;
+        let record = governance.share(digest)?.ok_or_else(|| denied("the study was erased meanwhile"))?;
+        Ok(v1::ShareSummary { recipient, ..summary(&record, State::of(&record, governance.now()?)) })
+    }
+
+    /// The one patient of a study that has all the series of `share`.
+    async fn patient_to_share(&self, share: &Share) -> Result<Bytes, Error> {
+        let (governance, extent, wanted) = (self.governance, share.study.clone(), share.series.clone());
+        let study = extent.study().cloned().ok_or_else(|| Invalid::new("extent", "must be a study"))?;
+        let keyring = governance.parts.keys.to_read()?;
+        // It waits for what is staged: that may be acknowledged.
+        let (tenant, scope, freshness) = (extent.tenant.clone(), Scope::Study(study.clone()), Freshness::Linearizable);
+        governance.ask(List { tenant, scope, page_token: Vec::new(), rows_max: 1, freshness }).await?;
+        let patient = governance.scan(move |view| {
+            let groups = query::series_groups(view, &extent.tenant, &study)?;
+            let missing = wanted.iter().find(|series| groups.iter().all(|group| group.series != **series));
+            if groups.is_empty() || missing.is_some() {
+                let series = missing.map(|series| format!("series {series} of ")).unwrap_or_default();
+                let text = format!("no images are stored in {series}{extent}; `pacsvault find` shows what is");
+                return Err(Fault::new(Class::NotFound, "PV-NOT-FOUND", text).into());
+            }
+            let mut patients = rules::shown(view, &keyring, &extent)?;
+            if patients.len() > 1 {
+                let text =
+                    format!("{extent} has images of more than one patient: correct or delete those, then share it");
+                return Err(Fault::new(Class::Reject, "PV-REJECTED", text).into());
+            }
+            Ok(patients.pop().unwrap_or_default())
+        });
+        patient.await
+    }
+
+    pub(crate) async fn list_shares(&self, asked: v1::ListSharesRequest) -> Result<v1::ListSharesReply, Error> {
+        let extent: Extent = text("extent", &asked.extent)?;
+        // Who gets a study is nothing for operators.
+        let need = Need::of("list-shares", &["curator", "auditor"]);
+        self.require(need, Some(&extent)).await?;
+        let (keyring, now) = (self.governance.parts.keys.to_read()?, self.governance.now()?);
+        self.record(self.accessed(need.action, [extent.clone()])).await?;
+        let reply = self.governance.scan(move |view| {
+            let (records, next) = share::page(view, &extent, &asked.page_token, PAGE_SHARES)?;
+            let told = |record: &Record| {
+                let recipient = keyring.open_reason(&extent.tenant, &record.share.recipient).unwrap_or_default();
+                Ok(v1::ShareSummary { recipient, ..summary(record, State::with_study(view, &keyring, record, now)?) })
+            };
+            let shares = records.iter().map(told).collect::<Result<_, Error>>()?;
+            Ok(v1::ListSharesReply { shares, next_page_token: next.into() })
+        });
+        reply.await
+    }
+
+    /// Answers a request that shows the secret with this digest.
+    pub(crate) async fn answer_share(self, digest: Digest, request: Request) -> Result<Reply, Error> {
+        let governance = self.governance;
+        // A gateway opens the share for each request of a browser, and so hears of a revocation at once.
+        if matches!(request, Request::OpenShare(_)) || governance.share(digest)?.is_none() {
+            self.catch_up().await;
+        }
+        // A secret of no share names nobody, and is only counted.
+        let record = governance.share(digest)?.ok_or_else(|| denied("no share has this secret"))?;
+        self.require(Need::READ, Some(&record.share.study)).await?;
+        let asker = Asker { door: Some(format!("share/{}", record.id())), ..self.asker };
+        let actor = Some(Arc::new(Actor { purpose: record.share.purpose.clone(), ..Actor::default() }));
+        Visit { asking: Asking { governance, caller: self.caller, asker, actor }, record }.answer(request).await
+    }
+}
+
+/// One request by the holder of a link. The audit log calls them `share/ID`.
+struct Visit<'a> {
+    asking: Asking<'a>,
+    record: Record,
+}
+
+impl Visit<'_> {
+    async fn answer(&self, request: Request) -> Result<Reply, Error> {
+        let study = &self.record.share.study;
+        let (action, is_within) = match &request {
+            Request::OpenShare(open) if open.download => ("export", self.record.share.download),
+            Request::OpenShare(_) => ("read", true),
+            Request::Lookup(it) => ("read", Extent::of(&it.key) == *study),
+            Request::List(it) => {
+                let about = Extent { tenant: it.tenant.clone(), collection: collection_of(&it.scope) };
+                ("list", about == *study)
+            }
+            Request::GetShard(it) => ("read", self.is_of_study(it.id.instance).await?),
+            _ => (if request.only_reads() { "read" } else { "change" }, false),
+        };
+        self.check(action, State::of(&self.record, self.asking.governance.now()?)).await?;
+        if !is_within || request.as_of().is_some() {
+            return Err(self.refuse(action, "not for this").await);
+        }
+        match request {
+            // Its record was made with the lookup, and the holder of a shard may have no keys.
+            Request::GetShard(_) => self.asking.pass(request).await,
+            Request::OpenShare(open) => {
+                self.check_study(action).await?;
+                if open.download {
+                    // One record a minute tells downloads apart, and lets no stranger fill the log.
+                    let minute = WallMillis(self.asking.governance.now()?.0 / 60_000 * 60_000);
+                    let recipient = format!("download of {}", Date(minute));
+                    self.asking.record(Accessed { recipient, ..self.accessed(action) }).await?;
+                }
+                Ok(Reply::OpenShare(summary(&self.record, State::Open).into()))
+            }
+            _ => {
+                let (whole, record) = (self.asking.pass(request).await?, self.record.clone());
+                let reply = self.asking.governance.scan(move |view| narrowed(view, &record, whole)).await?;
+                self.check_study(action).await?;
+                self.asking.record(self.accessed(action)).await?;
+                Ok(reply)
+            }
+        }
+    }
+
+    /// Whether the shards of this attempt are the study's. Their ids come from lookups, which decide about the rest.
+    async fn is_of_study(&self, instance: InstanceId) -> Result<bool, Error> {
+        let found = || Ok::<_, Error>(query::by_instance(self.asking.governance.view()?.as_ref(), instance)?);
+        if found()?.is_none() {
+            self.asking.catch_up().await;
+        }
+        Ok(found()?.is_some_and(|sealed| Extent::of(&sealed.seal.key) == self.record.share.study))
+    }
+
+    /// Refuses unless the share is open, by all that this replica has now.
+    async fn check_study(&self, action: &str) -> Result<(), Error> {
+        let (governance, digest) = (self.asking.governance, self.record.share.digest);
+        let (keyring, now) = (governance.parts.keys.to_read()?, governance.now()?);
+        let state = governance.scan(move |view| match share::by_digest(view, digest)? {
+            Some(record) => State::with_study(view, &keyring, &record, now),
+            None => Ok(State::Revoked),
+        });
+        self.check(action, state.await?).await
+    }
+
+    async fn check(&self, action: &str, state: State) -> Result<(), Error> {
+        if state == State::Open { Ok(()) } else { Err(self.refuse(action, state.word()).await) }
+    }
+
+    /// The record is about the shared study, whatever was asked for: a stranger writes into the custody of no other.
+    async fn refuse(&self, action: &str, why: &str) -> Error {
+        self.asking.record_refusal(Accessed { recipient: why.to_owned(), ..self.accessed(action) }).await;
+        denied(format!("share {} is {why}", self.record.id()))
+    }
+
+    fn accessed(&self, action: &str) -> Accessed {
+        self.asking.accessed(action, [self.record.share.study.clone()])
+    }
+}
+
+/// `reply` as if nothing were stored but what is shared.
+fn narrowed(view: &dyn View, record: &Record, reply: Reply) -> Result<Reply, Error> {
+    let is_current = |sealed: &SealedInstance, as_of| {
+        let current = past::lookup(view, &sealed.seal.key, None, as_of)?;
+        Ok::<_, Error>(current.is_some_and(|it| it.version == sealed.version))
+    };
+    // Else deleting a version would bring out the one that it has replaced.
+    let is_shared =
+        |sealed: &SealedInstance| Ok::<_, Error>(record.covers(sealed) && is_current(sealed, Some(record.since))?);
+    match reply {
+        Reply::List(mut page) => {
+            for sealed in std::mem::take(&mut page.instances) {
+                page.instances.extend(is_shared(&sealed)?.then_some(sealed));
+            }
+            Ok(Reply::List(page))
+        }
+        Reply::Lookup(mut found) => {
+            if let Some(sealed) = found.sealed.take() {
+                let (key, kind) = (&sealed.seal.key, sealed.seal.media_type.as_str());
+                let is_for_gateway = !key.is_instance() && [CORRECTION, SERIES_INDEX].contains(&kind);
+                found.sealed =
+                    ((is_for_gateway || is_shared(&sealed)?) && is_current(&sealed, None)?).then_some(sealed);
+            }
+            Ok(Reply::Lookup(found))
+        }
+        _ => Err(denied("that is no answer about content")),
+    }
+}
