@@ -26,7 +26,7 @@ use pacsvault_ports::{
     },
 };
 use pacsvault_runtime::TokioEnv;
-use pacsvault_security::Credentials;
+use pacsvault_security::{Credentials, Role};
 use pacsvault_transport::{CertificateSigner, TonicPeer, fault::UNREACHABLE};
 
 use crate::{
@@ -79,7 +79,7 @@ pub struct Told<T> {
 pub enum Mode {
     /// This process coordinates: it encrypts content, and shards go straight to the volumes.
     Direct,
-    /// A node coordinates: content goes to its `Archive` endpoint.
+    /// A node coordinates: content goes to its `Archive` endpoint. A backup that has keys reads shards itself all the same.
     ViaNode,
 }
 
@@ -89,6 +89,8 @@ pub struct Client {
     connection: Arc<Connection>,
     mode: Mode,
     pub(crate) content: Arc<dyn Content>,
+    /// The way of what ends with a receipt. It is another one only for a backup, which reads shards and signs nothing.
+    pub(crate) signing: Arc<dyn Content>,
     /// The time as of which it reads; `None`: now.
     as_of: Option<WallMillis>,
 }
@@ -110,6 +112,7 @@ impl Client {
         if mode == Mode::Direct && keys.is_none() {
             return Err(Error::NoKeyring(identity.name.clone()));
         }
+        let reads_shards = identity.role == Role::Backup && keys.is_some() && !config.via_node;
         let own_signer = match mode {
             Mode::Direct => Some(Arc::new(CertificateSigner::new(&credentials)?)),
             Mode::ViaNode => None,
@@ -132,11 +135,12 @@ impl Client {
         let trust = Arc::new(Trust { config: config.clone(), present, peer: peer.clone(), signer: own_signer });
         env.spawn(Box::pin(trust::follow(Arc::downgrade(&trust), env.clone())));
         let connection = Arc::new(Connection::new(config, trust, env, peer, coordinator.clone()));
-        let content: Arc<dyn Content> = match mode {
-            Mode::Direct => Arc::new(Direct(coordinator)),
+        let signing: Arc<dyn Content> = match mode {
+            Mode::Direct => Arc::new(Direct(coordinator.clone())),
             Mode::ViaNode => Arc::new(ViaNode(connection.clone())),
         };
-        Ok(Self { connection, mode, content, as_of: None })
+        let content = if reads_shards { Arc::new(Direct(coordinator)) } else { signing.clone() };
+        Ok(Self { connection, mode, content, signing, as_of: None })
     }
 
     /// The same cluster as it was at this catalog time, for lookups, listings, searches and reads. They need the role curator.
@@ -335,7 +339,7 @@ impl Client {
 
     /// A fresh signed receipt of what is stored.
     pub async fn receipt(&self, sealed: &SealedInstance) -> Result<(Receipt, Vec<u8>), Fault> {
-        self.content.receipt(sealed).await
+        self.signing.receipt(sealed).await
     }
 
     /// The layout as last seen.

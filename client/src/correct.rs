@@ -48,6 +48,26 @@ pub fn said(correction: &SealedInstance) -> Vec<Attribute> {
     correction.attributes().iter().filter(|attribute| attribute.tag != REASON).cloned().collect()
 }
 
+/// The attributes of a correction, from its content: the reverse of what [`Client::correct`] writes.
+pub fn parse_correction(content: &[u8]) -> Option<Vec<Attribute>> {
+    let attribute = |line: &str| {
+        let (tag, value) = line.strip_prefix('(')?.split_once(") ")?;
+        let tag = u32::from_str_radix(&tag.replace(',', ""), 16).ok().filter(|_| tag.len() == 9)?;
+        Some(Attribute { tag, value: value.to_owned() })
+    };
+    let (_, rest) = str::from_utf8(content).ok()?.strip_prefix("correction ")?.split_once(": ")?;
+    let mut lines = rest.strip_suffix('\n')?.split('\n');
+    let mut attributes = vec![Attribute { tag: REASON, value: lines.next()?.to_owned() }];
+    for line in lines {
+        match attribute(line) {
+            Some(next) => attributes.push(next),
+            None => attributes.last_mut()?.value.extend(["\n", line]),
+        }
+    }
+    attributes.rotate_left(1);
+    Some(attributes)
+}
+
 impl Client {
     /// The correction of a study that counts now; `None` when nobody ever corrected it.
     ///
@@ -169,20 +189,41 @@ impl Client {
         Ok(rows.iter().map(|row| value(row, PATIENT_ID).to_owned()).collect())
     }
 
+    /// The studies that match all of these keys, after corrections.
+    ///
+    /// # Errors
+    /// `PV-INVALID`: a key is the ID of no patient, or of patients of several issuers.
+    pub async fn studies_with(&self, keys: Vec<Attribute>) -> Result<BTreeSet<Uid>, Fault> {
+        let patient = keys.iter().find(|key| key.tag == PATIENT_ID).map(|key| key.value.clone());
+        patient.as_deref().map_or(Ok(()), check_id)?;
+        let (mut studies, mut of_patient) = (BTreeSet::new(), Vec::new());
+        self.each_page(keys, |rows| {
+            studies.extend(uids(&rows));
+            of_patient.extend(rows.into_iter().filter(|_| patient.is_some()));
+        })
+        .await?;
+        check_one_patient(&patient.unwrap_or_default(), &of_patient)?;
+        Ok(studies)
+    }
+
     /// Studies of the patient with this ID, each with what it says.
     pub async fn studies_of(&self, id: &str) -> Result<Vec<Vec<Attribute>>, Fault> {
-        if id.trim().is_empty() || id.contains(['*', '?', '\\']) {
-            return Err(Fault::new(Class::Reject, "PV-INVALID", format!("{id:?} is no patient's ID")));
-        }
+        check_id(id)?;
         self.studies(Attribute { tag: PATIENT_ID, value: id.to_owned() }).await
     }
 
     /// All studies that match one key.
     async fn studies(&self, key: Attribute) -> Result<Vec<Vec<Attribute>>, Fault> {
+        let mut found = Vec::new();
+        self.each_page(vec![key], |rows| found.extend(rows)).await?;
+        Ok(found)
+    }
+
+    async fn each_page(&self, wanted: Vec<Attribute>, mut each: impl FnMut(Vec<Vec<Attribute>>)) -> Result<(), Fault> {
         let mut find = Find {
             tenant: self.config().tenant.clone(),
             level: FindLevel::Study,
-            wanted: vec![key],
+            wanted,
             fuzzy: false,
             order: None,
             skip_rows: 0,
@@ -191,14 +232,13 @@ impl Client {
             count: false,
             freshness: Freshness::Linearizable,
         };
-        let mut found = Vec::new();
         loop {
             let page =
                 self.coordinator().search(Find { freshness: self.fresh(find.freshness), ..find.clone() }).await?;
-            found.extend(page.rows);
+            each(page.rows);
             find.page_token = page.next_page_token;
             if find.page_token.is_empty() {
-                return Ok(found);
+                return Ok(());
             }
         }
     }
@@ -215,6 +255,14 @@ fn value(row: &[Attribute], tag: u32) -> &str {
 
 fn uids(studies: &[Vec<Attribute>]) -> BTreeSet<Uid> {
     studies.iter().filter_map(|row| value(row, STUDY).parse().ok()).collect()
+}
+
+/// Refuses what would match more than one ID.
+fn check_id(id: &str) -> Result<(), Fault> {
+    if id.trim().is_empty() || id.contains(['*', '?', '\\']) {
+        return Err(Fault::new(Class::Reject, "PV-INVALID", format!("{id:?} is no patient's ID")));
+    }
+    Ok(())
 }
 
 /// Refuses an ID that patients of several issuers have.

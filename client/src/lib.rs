@@ -13,7 +13,8 @@
 //! Modules: [`config`] (where the cluster is and who we are), [`client`] (the cluster), [`source`] and [`write`] (content in),
 //! [`read`] (content out), `content` (its way: `Direct` or `ViaNode`), [`status`] (the cluster as all its nodes see it), [`admin`]
 //! (health, what-if, growing and shrinking), [`prove`] (every shard re-read on its disk), [`receipt`] (offline proof),
-//! [`correct`] (wrong patients), [`govern`] (policy, holds, approvals), [`audit`] (the audit log and its proof).
+//! [`correct`] (wrong patients), [`govern`] (policy, holds, approvals), [`audit`] (the audit log and its proof),
+//! [`report`] (backups and drills).
 
 pub mod admin;
 pub mod audit;
@@ -26,6 +27,7 @@ pub mod govern;
 pub mod prove;
 pub mod read;
 pub mod receipt;
+pub mod report;
 pub mod source;
 pub mod status;
 mod trust;

@@ -56,7 +56,7 @@ impl Client {
         if unsettled.is_some() {
             header.declared_digest = Some(source.digest().await?);
         }
-        let acked = self.content.put(header, source, watch).await;
+        let acked = self.signing.put(header, source, watch).await;
         acked.map_err(|fault| match unsettled {
             Some(path) if fault.code == "PV-DIGEST-MISMATCH" => changed(path),
             _ => fault,

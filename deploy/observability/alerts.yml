@@ -105,7 +105,7 @@ groups:
           runbook_url: docs/runbooks/volume-not-up.md
 
       - alert: PacsvaultWarning
-        expr: pacsvault_warning{code!~"PV-NO-VOLUMES|PV-EMERGENCY-ACCESS|PV-DELETIONS-STOPPED"} == 1
+        expr: pacsvault_warning{code!~"PV-NO-VOLUMES|PV-EMERGENCY-ACCESS|PV-DELETIONS-STOPPED|PV-REPORT-.+|PV-MEDIA-DUE|PV-TRASH-FILLING"} == 1
         for: 15m
         labels:
           severity: ticket
@@ -163,6 +163,56 @@ groups:
           summary: "{{ $labels.job }}: volume {{ $labels.volume }} of node {{ $labels.node }} damaged {{ $value | humanize }} shards within a day."
           action: Replace that disk.
           runbook_url: docs/runbooks/disk-damages.md
+
+      - alert: PacsvaultBackupFailed
+        expr: max by (job, kind, name) (pacsvault_report_state) == 3
+        for: 15m
+        labels:
+          severity: ticket
+        annotations:
+          summary: "{{ $labels.job }}: the last {{ $labels.kind }} of the repository {{ $labels.name }} has failed."
+          action: Read the log of its job, mend the cause, and run it again.
+          runbook_url: docs/runbooks/backup-late.md
+
+      - alert: PacsvaultBackupOverdue
+        expr: max by (job, kind, name) (pacsvault_report_state) == 2
+        for: 1h
+        labels:
+          severity: ticket
+        annotations:
+          summary: "{{ $labels.job }}: a good {{ $labels.kind }} of the repository {{ $labels.name }} is overdue."
+          action: See why its CronJob or timer does not run.
+          runbook_url: docs/runbooks/backup-late.md
+
+      - alert: PacsvaultNeverBackedUp
+        expr: max by (job) (max_over_time(pacsvault_never_backed_up[10m])) == 1 and sum by (job) (max_over_time(pacsvault_content_bytes[10m])) > 0
+        for: 1d
+        labels:
+          severity: ticket
+        annotations:
+          summary: "{{ $labels.job }}: studies are stored, and no backup was ever made."
+          action: Schedule backups and drills.
+          runbook_url: docs/runbooks/backup-late.md
+
+      - alert: PacsvaultMediaDue
+        expr: max by (job, state) (pacsvault_media{state!="good"}) > 0
+        for: 1h
+        labels:
+          severity: ticket
+        annotations:
+          summary: "{{ $labels.job }}: {{ $value }} offline media are {{ $labels.state }}."
+          action: Read back those that are due, and export anew what has failed.
+          runbook_url: docs/runbooks/backup-late.md
+
+      - alert: PacsvaultTrashFilling
+        expr: max by (job, tenant) (pacsvault_trash_bytes / (pacsvault_trash_bound_bytes > 0)) >= 0.8
+        for: 15m
+        labels:
+          severity: ticket
+        annotations:
+          summary: "{{ $labels.job }}: the trash of tenant {{ $labels.tenant }} is at {{ $value | humanizePercentage }} of its bound."
+          action: Read in the audit log who deleted.
+          runbook_url: docs/runbooks/backup-late.md
 
       - alert: PacsvaultFaultsInjected
         expr: pacsvault_faults_injected == 1

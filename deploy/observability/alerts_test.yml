@@ -190,3 +190,44 @@ tests:
         eval_time: 1m
         exp_samples:
           - {labels: 'ALERTS{alertname="PacsvaultSecurity",alertstate="firing",severity="page",job="v",code="PV-EMERGENCY-ACCESS"}', value: 1}
+
+  - name: a drill fails, a backup is overdue, media are due and a trash fills; each is told once, also when another node leads
+    interval: 1m
+    input_series:
+      - {series: 'pacsvault_node_info{job="v",node="a1"}', values: 1x90}
+      - {series: 'pacsvault_report_state{job="v",node="a1",kind="drill",name="main"}', values: 1x9 3x20 0x60}
+      - {series: 'pacsvault_report_state{job="v",node="b1",kind="drill",name="main"}', values: 0x30 3x60}
+      - {series: 'pacsvault_report_state{job="v",node="b1",kind="backup",name="main"}', values: 1x9 2x80}
+      - {series: 'pacsvault_report_state{job="v",node="b1",kind="verify",name="main"}', values: 1x90}
+      - {series: 'pacsvault_report_state{job="v",node="b1",kind="drill",name="new"}', values: 4x90}
+      - {series: 'pacsvault_media{job="v",node="b1",state="good"}', values: 7x90}
+      - {series: 'pacsvault_media{job="v",node="b1",state="overdue"}', values: 0x9 2x80}
+      - {series: 'pacsvault_trash_bytes{job="v",node="b1",tenant="main"}', values: 70+1x90}
+      - {series: 'pacsvault_trash_bound_bytes{job="v",node="b1",tenant="main"}', values: 100x90}
+      - {series: 'pacsvault_trash_bytes{job="v",node="b1",tenant="unbounded"}', values: 70x90}
+      - {series: 'pacsvault_trash_bound_bytes{job="v",node="b1",tenant="unbounded"}', values: 0x90}
+      - {series: 'pacsvault_warning{job="v",node="b1",code="PV-REPORT-FAILED"}', values: 0x9 1x80}
+    promql_expr_test:
+      - {expr: 'ALERTS{alertstate="firing"}', eval_time: 20m, exp_samples: []}
+      - expr: ALERTS
+        eval_time: 75m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="PacsvaultBackupFailed",alertstate="firing",severity="ticket",job="v",kind="drill",name="main"}', value: 1}
+          - {labels: 'ALERTS{alertname="PacsvaultBackupOverdue",alertstate="firing",severity="ticket",job="v",kind="backup",name="main"}', value: 1}
+          - {labels: 'ALERTS{alertname="PacsvaultMediaDue",alertstate="firing",severity="ticket",job="v",state="overdue"}', value: 1}
+          - {labels: 'ALERTS{alertname="PacsvaultTrashFilling",alertstate="firing",severity="ticket",job="v",tenant="main"}', value: 1}
+
+  - name: studies without a backup are told after a day, whatever elections there were; an empty vault needs none
+    interval: 1m
+    input_series:
+      - {series: 'pacsvault_node_info{job="v",node="a1"}', values: 1x1500}
+      - {series: 'pacsvault_never_backed_up{job="v",node="a1"}', values: 1x700 0 1x800}
+      - {series: 'pacsvault_content_bytes{job="v",node="a1",distance="2+"}', values: 5x700 0 5x800}
+      - {series: 'pacsvault_never_backed_up{job="empty",node="a1"}', values: 1x1500}
+      - {series: 'pacsvault_content_bytes{job="empty",node="a1",distance="2+"}', values: 0x1500}
+    promql_expr_test:
+      - {expr: 'ALERTS{alertstate="firing"}', eval_time: 23h, exp_samples: []}
+      - expr: ALERTS
+        eval_time: 1450m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="PacsvaultNeverBackedUp",alertstate="firing",severity="ticket",job="v"}', value: 1}

@@ -10,9 +10,9 @@ use crate::stream::{STREAM_BYTES_MAX, Stream, WINDOW_BYTES};
 
 /// Length of a value that ends with a delimiter.
 const UNDEFINED: u32 = u32::MAX;
-const ITEM: u32 = 0xfffe_e000;
-const ITEM_END: u32 = 0xfffe_e00d;
-const SEQUENCE_END: u32 = 0xfffe_e0dd;
+pub const ITEM: u32 = 0xfffe_e000;
+pub const ITEM_END: u32 = 0xfffe_e00d;
+pub const SEQUENCE_END: u32 = 0xfffe_e0dd;
 /// From here on stand pixel data, whose length says nothing against a header.
 const PIXELS: u32 = 0x7fe0_0000;
 /// Pixel data as whole numbers, and as floating point numbers of two sizes.
@@ -178,6 +178,12 @@ impl<'a> Elements<'a> {
         let wanted = usize::try_from(element.length).unwrap_or(usize::MAX).min(bytes_max);
         let value = self.stream.peek(wanted)?.to_vec();
         Ok(self.stream.skip_value(element.length)?.then_some(value))
+    }
+
+    /// Goes into the next element, a sequence or an item; answers where it ends, if it says so.
+    pub fn enter(&mut self, element: Element) -> io::Result<Option<u64>> {
+        self.stream.skip(element.head_bytes as u64)?;
+        Ok((!element.undefined()).then(|| self.stream.position() + u64::from(element.length)))
     }
 
     /// Passes over the next element; false when the file ends before it does.

@@ -134,6 +134,36 @@ pub fn read_start(start: &[u8]) -> Option<Header> {
     if values.is_enough { values.into_header().ok() } else { None }
 }
 
+/// What stands in front of a data set.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Beginning {
+    /// A preamble, `DICM`, and a meta group that names the transfer syntax: what makes it a file (`SPEC: PS3.10 §7.1`).
+    pub is_whole: bool,
+    /// Its bytes.
+    pub size_bytes: u64,
+    /// The transfer syntax that it names, or else the one that the data set seems to have.
+    pub syntax: String,
+}
+
+/// Goes to the first element of the data set.
+pub(crate) fn open<'a>(source: impl Read + 'a, size_bytes: u64) -> Result<(Beginning, Elements<'a>), Error> {
+    let mut stream = Stream::new(source, size_bytes);
+    let has_preamble = stream.peek(132).map_err(Error::Read)?.get(128..) == Some(b"DICM".as_slice());
+    let (mut elements, mut values) = (begin(stream)?, Values::default());
+    values.read_meta(&mut elements).map_err(Error::Read)?;
+    let size_bytes = elements.stream.position();
+    let elements = data_set(elements, &values).map_err(Error::Read)?;
+    let seeming = match elements.encoding {
+        _ if elements.stream.is_inflated => "1.2.840.10008.1.2.1.99",
+        Encoding { explicit: false, .. } => IMPLICIT,
+        Encoding { big_endian: false, .. } => "1.2.840.10008.1.2.1",
+        Encoding { big_endian: true, .. } => "1.2.840.10008.1.2.2",
+    };
+    let named = values.raw.get(&TRANSFER_SYNTAX).map(|value| printable(value));
+    let is_whole = has_preamble && named.is_some();
+    Ok((Beginning { is_whole, size_bytes, syntax: named.unwrap_or_else(|| seeming.to_owned()) }, elements))
+}
+
 /// Goes to the first element: behind the preamble and `DICM` (`SPEC: PS3.10 §7.1`), or where it is without them.
 fn begin(mut stream: Stream<'_>) -> Result<Elements<'_>, Error> {
     let start = stream.peek(WINDOW_BYTES).map_err(Error::Read)?;
@@ -378,7 +408,7 @@ fn cut_off(missing_bytes: u64) -> String {
 }
 
 /// A binary number as text.
-fn decimal(encoding: Encoding, value: &[u8]) -> Vec<u8> {
+pub(crate) fn decimal(encoding: Encoding, value: &[u8]) -> Vec<u8> {
     let number = match *value {
         [a, b] => u32::from(encoding.u16([a, b])),
         [a, b, c, d] => encoding.u32([a, b, c, d]),
@@ -388,7 +418,7 @@ fn decimal(encoding: Encoding, value: &[u8]) -> Vec<u8> {
 }
 
 /// A value in plain ASCII, without what pads it.
-fn printable(value: &[u8]) -> String {
+pub(crate) fn printable(value: &[u8]) -> String {
     String::from_utf8_lossy(value).trim_matches(['\0', ' ', '\t', '\r', '\n']).to_owned()
 }
 

@@ -13,7 +13,7 @@
 //! **Invariants.** An image with three readable UIDs is never refused as long as any of its content is there: whatever else
 //! cannot be read costs an attribute and a note. A file that is cut off is not passed over in silence. A UID is taken from
 //! the data set itself, never from an object inside it, and never when it is cut off. Any bytes end as a header or an error,
-//! within constant memory and [`STREAM_BYTES_MAX`]; nothing panics and nothing recurses. Pixel data is not read. Text is free
+//! within constant memory and [`STREAM_BYTES_MAX`]; nothing panics, and no file decides how deep a call goes. Pixel data is not read. Text is free
 //! of control characters.
 //!
 //! The form is found out from the data: with or without preamble, meta group and transfer syntax, whatever these claim.
@@ -23,6 +23,7 @@ pub mod charset;
 pub mod correction;
 mod element;
 mod error;
+pub mod excerpt;
 mod header;
 pub mod matching;
 mod patient;
@@ -30,6 +31,6 @@ mod stream;
 
 pub use attributes::{COUNTED, INDEXED, Indexed, Level, TRANSFER_SYNTAX, Vr, keyword, searched, searched_by_name};
 pub use error::Error;
-pub use header::{Header, read, read_file, read_start};
+pub use header::{Beginning, Header, read, read_file, read_start};
 pub use patient::{Patient, patient_label};
 pub use stream::STREAM_BYTES_MAX;

@@ -185,6 +185,7 @@ fn unready(status: &Status) -> Option<String> {
 
 async fn metrics(State(ops): State<Ops>) -> String {
     observe(&ops.node);
+    crate::telemetry::protection::observe(&ops.node);
     ops.warnings.tell(&ops.node.warnings());
     ops.trust.observe();
     ops.room.observe();

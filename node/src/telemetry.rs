@@ -3,6 +3,7 @@
 //! **Invariants.** Whatever a node tells is in [`table`]. What is counted takes no more memory the longer nobody asks for it, as
 //! long as [`UPKEEP_EVERY`] is kept.
 
+pub mod protection;
 pub mod table;
 
 use std::time::Duration;

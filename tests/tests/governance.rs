@@ -31,3 +31,8 @@ fn rsyslog_lacks_nothing_after_a_stop_another_certificate_and_a_full_disk() -> a
 fn no_certificate_removes_what_must_stay_and_erasure_leaves_nothing_that_opens() -> anyhow::Result<()> {
     judged("retention")
 }
+
+#[test]
+fn a_backup_reads_all_changes_nothing_and_is_missed_when_it_fails_or_is_late() -> anyhow::Result<()> {
+    judged("backup")
+}

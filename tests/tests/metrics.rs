@@ -12,7 +12,7 @@ use std::{
 use anyhow::{Context, ensure};
 use pacsvault_client::Source;
 use pacsvault_coordinator::{GetQuery, PutHeader};
-use pacsvault_model::ids::ObjectKey;
+use pacsvault_model::{catalog::govern::Govern, ids::ObjectKey, wire::v1};
 use pacsvault_ports::peer::Request;
 use pacsvault_testkit::{Bed, Operator, PATIENCE, history::Content, skip};
 
@@ -60,6 +60,8 @@ fn nodes_tell_what_the_table_of_metrics_promises_and_nothing_else() -> anyhow::R
             client.get(GetQuery::whole(key)).await?.bytes().await
         })?;
         ensure!(read == content.bytes(), "other bytes were read");
+        let backup = v1::Report { kind: "backup".into(), name: "main".into(), ok: true, ..v1::Report::default() };
+        bed.order(&Govern::Report(backup.try_into()?).into(), PATIENCE)?;
         for node in &bed.cluster.nodes {
             bed.ask(&node.name, Request::ScrubNow(None), Duration::from_secs(10))?;
             // Who may not ask counts as a failure.

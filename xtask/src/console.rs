@@ -78,6 +78,7 @@ fn look(browser: &mut Browser, cluster: &mut Cluster, pictures: Option<&Path>) -
     browser.open("/")?;
     browser.until("Everything keeps its contract")?;
     browser.until("6 of 6 nodes answer")?;
+    browser.until("No backup was ever made")?;
     browser.fits("overview")?;
 
     // By keyboard alone: from the navigation to the question, and to its answer.

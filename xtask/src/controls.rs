@@ -13,6 +13,7 @@ const PEOPLE: &str = "people_prove_who_they_are_step_up_approve_and_break_the_gl
 const AUDIT: &str = "the_audit_log_tells_custody_shows_tampering_and_comes_before_content";
 const SYSLOG: &str = "rsyslog_lacks_nothing_after_a_stop_another_certificate_and_a_full_disk";
 const ERASURE: &str = "no_certificate_removes_what_must_stay_and_erasure_leaves_nothing_that_opens";
+const REPORTS: &str = "a_backup_reads_all_changes_nothing_and_is_missed_when_it_fails_or_is_late";
 const KEPT: &str = "no_command_of_anybody_removes_what_is_kept_whatever_the_clocks_say";
 const TRASH: &str = "what_is_deleted_is_kept_whole_for_a_month_and_a_burst_stops_both_steps";
 const DATES: &str = "dates_follow_from_facts_and_what_is_unknown_keeps_longer";
@@ -39,7 +40,11 @@ const CONTROLS: &[(&str, &str, &[&str])] = &[
     ("HIPAA 164.312(d) person or entity authentication", "Certificates, tokens, step-up", &[TLS, PEOPLE]),
     ("HIPAA 164.312(e) transmission security", "TLS inside; at the gateway where it is configured", &[TLS, DICOM]),
     ("HIPAA 164.308(a)(3)(ii)(C) termination", "Revocation", &[DOORS, SIMULATED]),
-    ("HIPAA 164.308(a)(7)(ii)(A) data backup plan", "Not built: the cluster is not its own backup", &[]),
+    (
+        "HIPAA 164.308(a)(7)(ii)(A) data backup plan",
+        "Scheduled backups that cannot harm the vault; a late one alerts",
+        &[REPORTS],
+    ),
     ("HIPAA 164.528, GDPR 15(1)(c) who has received it", "`access-report`, `custody`", &[PEOPLE, AUDIT]),
     ("GDPR 5(1)(e) storage limitation", "`retain expire`", &[ERASURE]),
     ("GDPR 17 erasure", "`erase`, `key retire`, with [limits](retention.md#what-is-left)", &[ERASURE]),

@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 /// Grafana divides a page into so many columns.
 const COLUMNS: usize = 24;
 const HEIGHT: usize = 7;
+const DAY_S: f64 = 86_400.0;
 
 /// What a panel shows its numbers in: units as Grafana names them.
 const BYTES: &str = "bytes";
@@ -41,7 +42,7 @@ struct Dashboard {
 }
 
 fn dashboards() -> Vec<Dashboard> {
-    vec![overview(), site(), repair(), catalog()]
+    vec![overview(), site(), repair(), catalog(), backups()]
 }
 
 fn overview() -> Dashboard {
@@ -305,6 +306,67 @@ fn catalog() -> Dashboard {
     ];
     let rows = vec![("Consensus", consensus), ("Speed", speed), ("Machines", machines)];
     Dashboard { name: "catalog", title: "Catalog", of_site: false, rows }
+}
+
+fn backups() -> Dashboard {
+    let now: Vec<Panel> = vec![
+        (
+            "Last good backup",
+            SECONDS,
+            Now(2.0 * DAY_S),
+            &[(
+                "{{name}}",
+                r#"time() - max by (name) (pacsvault_report_good_timestamp_seconds{$in,kind="backup"} > 0)"#,
+            )],
+        ),
+        (
+            "Last good drill",
+            SECONDS,
+            Now(35.0 * DAY_S),
+            &[(
+                "{{name}}",
+                r#"time() - max by (name) (pacsvault_report_good_timestamp_seconds{$in,kind="drill"} > 0)"#,
+            )],
+        ),
+        ("Never backed up", COUNT, Now(1.0), &[("", "max(pacsvault_never_backed_up{$in})")]),
+        ("Failed or overdue", COUNT, Now(1.0), &[("", "count(pacsvault_report_state{$in} > 1 < 4) or vector(0)")]),
+        ("Media due or failed", COUNT, Now(1.0), &[("", r#"sum(pacsvault_media{$in,state!="good"})"#)]),
+        ("Window", SECONDS, Least(DAY_S), &[("{{tenant}}", "max by (tenant) (pacsvault_trash_window_seconds{$in})")]),
+    ];
+    let runs: Vec<Panel> = vec![
+        (
+            "Time until the next good run is due",
+            SECONDS,
+            Lines,
+            &[("{{kind}} {{name}}", "max by (kind, name) (pacsvault_report_due_timestamp_seconds{$in} > 0) - time()")],
+        ),
+        (
+            "Duration of the last run",
+            SECONDS,
+            Lines,
+            &[("{{kind}} {{name}}", "max by (kind, name) (pacsvault_report_duration_seconds{$in})")],
+        ),
+        (
+            "Bytes of the last run",
+            BYTES,
+            Lines,
+            &[("{{kind}} {{name}}", "max by (kind, name) (pacsvault_report_bytes{$in})")],
+        ),
+    ];
+    let kept: Vec<Panel> = vec![
+        (
+            "Trash, and its bound",
+            BYTES,
+            Lines,
+            &[
+                ("{{tenant}}", "max by (tenant) (pacsvault_trash_bytes{$in})"),
+                ("{{tenant}} bound", "max by (tenant) (pacsvault_trash_bound_bytes{$in} > 0)"),
+            ],
+        ),
+        ("Offline media", COUNT, Stack, &[("{{state}}", "max by (state) (pacsvault_media{$in})")]),
+    ];
+    let rows = vec![("Now", now), ("Runs", runs), ("Window and media", kept)];
+    Dashboard { name: "backups", title: "Backups", of_site: false, rows }
 }
 
 /// File names and contents.

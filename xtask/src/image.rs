@@ -21,6 +21,15 @@ use crate::{containers, tools};
 const PROGRAMS: [&str; 3] = ["pacsvault-node", "pacsvault", "pacsvault-gateway"];
 /// Without it the C library asks DNS alone, also for `localhost`.
 const NAME_SERVICES: &str = "hosts: files dns\n";
+/// What the image for backups has besides: a foreign reader for drills, and the client for SFTP.
+const BACKUP_PROGRAMS: [&str; 2] = ["/usr/bin/dcmdump", "/usr/bin/ssh"];
+/// Whom it believes about S3 over TLS.
+const AUTHORITIES: &str = "/etc/ssl/certs/ca-certificates.crt";
+/// `ssh` serves nobody whom it cannot name. Its key and the server's are in the Secret that `deploy/kubernetes/backup` mounts.
+const BACKUP_TEXTS: [(&str, &str); 2] = [
+    ("etc/passwd", "backup:x:65532:65532::/scratch:/nonexistent\n"),
+    ("etc/ssh/ssh_config", "IdentityFile /repository/ssh-key\nGlobalKnownHostsFile /repository/known-hosts\n"),
+];
 /// Where the list of everything inside is.
 const BILL: &str = "usr/share/doc/pacsvault/sbom.cdx.json";
 
@@ -33,12 +42,15 @@ pub struct Options {
     /// Then try it: three sites on networks of their own, one is cut off, everything is read back.
     #[arg(long)]
     test: bool,
+    /// Make the image for backups and drills instead: the same, with dcmdump and ssh.
+    #[arg(long, conflicts_with = "test")]
+    backup: bool,
 }
 
 /// Makes the image.
 pub fn run(options: &Options) -> anyhow::Result<()> {
     if let Some(files) = &options.files {
-        return lay_out(files);
+        return lay_out(files, options);
     }
     let engine = ["podman", "buildah"].into_iter().find(|engine| tools::on_path(engine));
     let Some(engine) = engine else {
@@ -50,49 +62,48 @@ pub fn run(options: &Options) -> anyhow::Result<()> {
         bail!("{why}");
     };
     tools::build()?;
-    let dir = tools::target().join("image");
+    let (name, stem) = if options.backup { (tools::backup_image_name(), "-backup") } else { (tools::image_name(), "") };
+    let dir = tools::target().join(format!("image{stem}"));
     if dir.exists() {
         fs::remove_dir_all(&dir)?;
     }
     fs::create_dir_all(&dir)?;
-    lay_out(&dir.join("files"))?;
+    lay_out(&dir.join("files"), options)?;
     let seconds = tools::output(Command::new("git").args(["log", "-1", "--format=%ct"]).current_dir(tools::root()));
     let mut build = Command::new(engine);
-    build.args([
-        "build",
-        "--quiet",
-        "--tag",
-        &*tools::image_name(),
-        "--timestamp",
-        seconds.as_deref().unwrap_or("0").trim(),
-    ]);
+    build.args(["build", "--quiet", "--tag", &*name, "--timestamp", seconds.as_deref().unwrap_or("0").trim()]);
     build.arg("--build-context").arg(format!("files={}", dir.display()));
     // The folder that is sent along is not needed then; an empty one is quicker.
     let nothing = dir.join("nothing");
     fs::create_dir(&nothing)?;
     tools::run(build.arg("--file").arg(tools::root().join("Dockerfile")).arg(nothing))?;
-    let archive = dir.join(format!("pacsvault-{}.tar", env!("CARGO_PKG_VERSION")));
+    let archive = dir.join(format!("pacsvault{stem}-{}.tar", env!("CARGO_PKG_VERSION")));
     if engine == "podman" {
-        tools::run(Command::new(engine).args(["save", "--quiet", "--output"]).arg(&archive).arg(tools::image_name()))?;
+        tools::run(Command::new(engine).args(["save", "--quiet", "--output"]).arg(&archive).arg(&name))?;
     } else {
-        let to = format!("docker-archive:{}:{}", archive.display(), tools::image_name());
-        tools::run(Command::new(engine).args(["push", "--quiet", &*tools::image_name(), &*to]))?;
+        let to = format!("docker-archive:{}:{name}", archive.display());
+        tools::run(Command::new(engine).args(["push", "--quiet", &*name, &*to]))?;
     }
     let megabytes = fs::metadata(&archive)?.len() / 1_000_000;
-    println!("{}: {megabytes} MB, in {} to load it elsewhere", tools::image_name(), archive.display());
+    println!("{name}: {megabytes} MB, in {} to load it elsewhere", archive.display());
     if options.test { containers::run() } else { Ok(()) }
 }
 
 /// Puts everything into `to` that the image has.
-fn lay_out(to: &Path) -> anyhow::Result<()> {
-    let mut files = BTreeMap::new();
-    for program in PROGRAMS {
-        let from = tools::bin_dir().join(program);
+fn lay_out(to: &Path, options: &Options) -> anyhow::Result<()> {
+    let (mut files, mut texts) = (BTreeMap::new(), vec![("etc/nsswitch.conf", NAME_SERVICES)]);
+    let mut programs = Vec::from(PROGRAMS.map(|program| tools::bin_dir().join(program)));
+    if options.backup {
+        programs.extend(BACKUP_PROGRAMS.map(PathBuf::from));
+        files.extend(backup_data()?.into_iter().map(|path| (path.clone(), path)));
+        texts.extend(BACKUP_TEXTS);
+    }
+    for from in programs {
         let linked = tools::output(Command::new("ldd").arg(&from))?;
         // "libm.so.6 => /lib/…/libm.so.6 (0x…)", or the loader's path alone; what the kernel brings has none.
         let words = linked.lines().flat_map(str::split_whitespace).filter(|word| word.starts_with('/'));
         files.extend(words.map(|library| (PathBuf::from(library), PathBuf::from(library))));
-        files.insert(Path::new("/usr/local/bin").join(program), from);
+        files.insert(Path::new("/usr/local/bin").join(from.file_name().context("a program has a name")?), from);
     }
     fs::create_dir(to).with_context(|| format!("cannot make {}", to.display()))?;
     for (inside, from) in &files {
@@ -101,14 +112,31 @@ fn lay_out(to: &Path) -> anyhow::Result<()> {
         fs::copy(from, &path).with_context(|| format!("cannot copy {}", from.display()))?;
         fs::set_permissions(&path, fs::Permissions::from_mode(0o755))?;
     }
-    let libraries = files.into_iter().filter(|(inside, from)| inside == from).map(|(inside, _)| inside);
+    let libraries = files.into_values().filter(|from| !from.starts_with(tools::bin_dir()));
     let bill = serde_json::to_string_pretty(&bill_of_materials(libraries)?)?;
-    for (name, text) in [("etc/nsswitch.conf", NAME_SERVICES), (BILL, bill.as_str())] {
+    for (name, text) in texts.into_iter().chain([(BILL, bill.as_str())]) {
         let path = to.join(name);
         fs::create_dir_all(path.parent().unwrap_or(to))?;
         fs::write(path, text)?;
     }
     Ok(())
+}
+
+/// What the programs of the image for backups read: DCMTK's dictionaries, and the authorities of TLS.
+fn backup_data() -> anyhow::Result<Vec<PathBuf>> {
+    let mut files = vec![PathBuf::from(AUTHORITIES)];
+    if BACKUP_PROGRAMS.iter().chain([&AUTHORITIES]).any(|path| !Path::new(path).exists()) {
+        bail!(
+            "the image for backups is made of Debian's packages: apt-get install dcmtk openssh-client ca-certificates"
+        );
+    }
+    for entry in fs::read_dir("/usr/share")? {
+        let entry = entry?;
+        if entry.file_name().to_string_lossy().contains("dcmtk") {
+            files.extend(tools::files(&entry.path(), "dic")?);
+        }
+    }
+    Ok(files)
 }
 
 /// Everything that the image is made of, as CycloneDX.
@@ -134,7 +162,9 @@ fn bill_of_materials(libraries: impl Iterator<Item = PathBuf>) -> anyhow::Result
 /// The Debian package that a library came with; `None` elsewhere.
 fn debian_package(library: &Path) -> Option<String> {
     let name = library.file_name()?.to_string_lossy();
-    let told = tools::output(Command::new("dpkg-query").args(["-S", &format!("*/{name}")])).ok()?;
+    let owner = |pattern: &str| tools::output(Command::new("dpkg-query").args(["-S", pattern])).ok();
+    // Packages know their libraries under /lib or under /usr/lib, whichever the loader says.
+    let told = owner(&library.to_string_lossy()).or_else(|| owner(&format!("*/{name}")))?;
     Some(told.lines().next()?.split_once(": ")?.0.split(',').next()?.to_owned())
 }
 

@@ -81,6 +81,7 @@ const CRATES: &[Crate] = &[
             "dicom",
         ],
     },
+    Crate { dir: "client/media", name: "media", may_use: &["model", "ports", "files", "dicom", "client"] },
     Crate {
         dir: "client/cli",
         name: "cli",
@@ -96,6 +97,7 @@ const CRATES: &[Crate] = &[
             "transport",
             "dicom",
             "client",
+            "media",
         ],
     },
     Crate {

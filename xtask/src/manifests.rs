@@ -22,6 +22,10 @@ const VERSIONS: [&str; 2] = ["1.28", "1.35"];
 const SECRETS: [&str; 3] = ["pacsvault-nodes", "pacsvault-operator", "pacsvault-gateway"];
 /// Speaks to scanners and viewers, whose addresses and ports only the hospital knows.
 const GATEWAY: &str = "pacsvault-gateway";
+/// Pods of backups and drills, their network policy, and the Secret with their certificate.
+const BACKUP: &str = "pacsvault-backup";
+/// That one, of `pacsvault pki secrets --backup`, and the repository's, which people make.
+const SECRETS_OF_BACKUPS: [&str; 2] = [BACKUP, "pacsvault-repository"];
 /// Flows that are needed: clients and peers, monitoring, DNS; between clusters also by the ports of machines.
 const FLOWS: [&str; 6] = ["in 7400", "in 9400", "out 53", "out 5353", "out 7400", "out 8053"];
 const FLOWS_BETWEEN_CLUSTERS: &str = "out 30740";
@@ -114,11 +118,24 @@ impl Objects {
     /// What is not as promised, in words.
     fn check(&self, shared_machine: bool) -> Vec<String> {
         let mut wrong = Vec::new();
-        let pods = self.0.iter().filter(|object| object["spec"]["template"]["spec"].is_object());
-        for object in pods {
-            let mut missing = restricted(&object["spec"]["template"]["spec"]);
-            missing.extend(self.dangling(&object["spec"]["template"]["spec"]));
-            missing.extend(Self::unlabelled(&object["spec"]["template"]));
+        for object in &self.0 {
+            let is_scheduled = object["kind"] == "CronJob";
+            let template = &(if is_scheduled { &object["spec"]["jobTemplate"] } else { object })["spec"]["template"];
+            if !template["spec"].is_object() {
+                continue;
+            }
+            let is_backup = template["metadata"]["labels"]["app.kubernetes.io/name"] == BACKUP;
+            let image = if is_backup { tools::backup_image_name() } else { tools::image_name() };
+            let mut missing = restricted(&template["spec"], &image);
+            missing.extend(self.dangling(&template["spec"]));
+            missing.extend(Self::unlabelled(template));
+            // Neither side has the credentials of the other.
+            let foreign = if is_backup { &SECRETS[..] } else { &SECRETS_OF_BACKUPS[..] };
+            let named = foreign.iter().filter(|name| template["spec"].to_string().contains(&format!("\"{name}\"")));
+            missing.extend(named.map(|name| format!("it has the Secret {name}")));
+            if is_scheduled && object["spec"]["concurrencyPolicy"] != "Forbid" {
+                missing.push("two may run at once".to_owned());
+            }
             if object["kind"] == "StatefulSet" {
                 missing.extend(self.node(object, shared_machine));
             }
@@ -178,7 +195,8 @@ impl Objects {
             .collect();
         let secrets = volumes.iter().map(|one| &one["secret"]).filter(|secret| secret["optional"] != true);
         let secrets = secrets.filter_map(|secret| secret["secretName"].as_str());
-        let strange = secrets.filter(|name| !SECRETS.contains(name) && !self.has("Secret", &json!(name)));
+        let is_made = |name: &&str| SECRETS.contains(name) || SECRETS_OF_BACKUPS.contains(name);
+        let strange = secrets.filter(|name| !is_made(name) && !self.has("Secret", &json!(name)));
         missing.extend(strange.map(|name| format!("nobody makes the Secret {name}")));
         if !self.has("ServiceAccount", &pod["serviceAccountName"]) {
             missing.push("its ServiceAccount is missing".to_owned());
@@ -220,7 +238,11 @@ impl Objects {
     fn flows(&self) -> Option<String> {
         let mut flows = BTreeSet::new();
         let mut denies = false;
-        for policy in self.of("NetworkPolicy").filter(|policy| policy["metadata"]["name"] != GATEWAY) {
+        let is_outward = |policy: &Value| {
+            let pods = &policy["spec"]["podSelector"]["matchLabels"]["app.kubernetes.io/name"];
+            pods == GATEWAY || pods == BACKUP
+        };
+        for policy in self.of("NetworkPolicy").filter(|policy| !is_outward(policy)) {
             let spec = &policy["spec"];
             denies |= spec["podSelector"] == json!({}) && spec["policyTypes"] == json!(["Ingress", "Egress"]);
             for (direction, rules) in [("in", &spec["ingress"]), ("out", &spec["egress"])] {
@@ -248,7 +270,7 @@ impl Objects {
 }
 
 /// What a pod lacks for the Pod Security standard "restricted", and for our own: a read-only root, no token, our image.
-fn restricted(pod: &Value) -> Vec<String> {
+fn restricted(pod: &Value, image: &str) -> Vec<String> {
     let own = &pod["securityContext"];
     let volumes = pod["volumes"].as_array().cloned().unwrap_or_default();
     let foreign = ["hostNetwork", "hostPID", "hostIPC"].iter().any(|name| !pod[*name].is_null());
@@ -270,7 +292,7 @@ fn restricted(pod: &Value) -> Vec<String> {
             ),
             (own["readOnlyRootFilesystem"] == true, "its root is writable"),
             (container["resources"]["limits"]["memory"].is_string(), "its memory has no limit"),
-            (container["image"] == tools::image_name(), "its image is not the one that `cargo xtask image` makes"),
+            (container["image"] == image, "its image is not the one that `cargo xtask image` makes"),
         ]);
     }
     facts.into_iter().filter(|(holds, _)| !holds).map(|(_, what)| what.to_owned()).collect()

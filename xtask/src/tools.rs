@@ -99,6 +99,11 @@ pub fn image_name() -> String {
     format!("localhost/pacsvault:{}", env!("CARGO_PKG_VERSION"))
 }
 
+/// The same of `cargo xtask image --backup`.
+pub fn backup_image_name() -> String {
+    image_name().replace(':', "-backup:")
+}
+
 /// The commit that is checked out, and whether anything was changed since; that of programs built elsewhere is unknown.
 pub fn commit() -> anyhow::Result<String> {
     if env::var_os("PACSVAULT_BIN_DIR").is_some() {

@@ -1,6 +1,6 @@
 //! The units in `deploy/systemd`: systemd understands them, and they may do little.
 
-use std::{fs, process::Command};
+use std::{fs, path::PathBuf, process::Command};
 
 use anyhow::Context;
 
@@ -20,11 +20,21 @@ pub fn run() -> anyhow::Result<()> {
     }
     let dir = tools::target().join("units");
     fs::create_dir_all(&dir)?;
-    for path in tools::files(&tools::root().join("deploy/systemd"), "service")? {
-        let copy = dir.join(path.file_name().context("a file has a name")?);
-        let text = fs::read_to_string(&path)?;
-        fs::write(&copy, PROGRAMS.into_iter().fold(text, |text, program| text.replace(program, "/bin/true")))?;
-        tools::output(Command::new("systemd-analyze").arg("verify").arg(&copy))?;
+    let top = tools::root().join("deploy/systemd");
+    let copied = |kind: &str| {
+        let copy = |path: PathBuf| {
+            let (copy, text) = (dir.join(path.strip_prefix(&top)?), fs::read_to_string(&path)?);
+            fs::create_dir_all(copy.parent().context("a file lies in a folder")?)?;
+            fs::write(&copy, PROGRAMS.into_iter().fold(text, |text, program| text.replace(program, "/bin/true")))?;
+            anyhow::Ok(copy)
+        };
+        tools::files(&top, kind)?.into_iter().map(copy).collect::<anyhow::Result<Vec<_>>>()
+    };
+    // What several units have in common comes first.
+    copied("conf")?;
+    let (services, timers) = (copied("service")?, copied("timer")?);
+    tools::output(Command::new("systemd-analyze").arg("verify").args(&services).args(timers))?;
+    for copy in services {
         let threshold = format!("--threshold={EXPOSURE_MAX}");
         let mut command = Command::new("systemd-analyze");
         tools::output(command.args(["security", "--offline=true", &threshold]).arg(&copy))?;

@@ -5,6 +5,7 @@ pub mod govern;
 mod healing;
 mod keys;
 mod measure;
+pub mod media;
 mod members;
 pub mod share;
 mod values;
@@ -163,6 +164,9 @@ pub enum Command {
     /// Access, audit and retention.
     #[command(flatten)]
     Govern(govern::Govern),
+    /// Offline media.
+    #[command(flatten)]
+    Media(media::Command),
     /// Show, verify (offline) or fetch receipts
     #[command(subcommand)]
     Receipt(Receipt),

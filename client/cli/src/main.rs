@@ -19,6 +19,7 @@ mod govern;
 mod health;
 mod inspect;
 mod keys;
+mod media;
 mod names;
 mod offline;
 mod output;
@@ -170,6 +171,7 @@ async fn run(context: &Context, command: Command) -> Result<(), Failure> {
         Command::Head(args) => inspect::head(context, args).await,
         Command::Verify(args) => verify::verify(context, args).await,
         Command::Rm(args) => inspect::rm(context, args).await,
+        Command::Media(command) => media::run(context, command).await,
         Command::Receipt(command) => receipt::run(context, command).await,
         Command::Status(args) => status::run(context, args).await,
         Command::Plan(args) => plan::run(context, args).await,

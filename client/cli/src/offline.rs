@@ -68,7 +68,7 @@ pub fn pki(context: &Context, command: Pki) -> Result<(), Failure> {
                     Role::Node => {
                         format!("give ca.pem, keyring.toml and these two files to node {name}, then start pacsvault-node there")
                     }
-                    Role::Gateway | Role::Operator | Role::Auditor => {
+                    Role::Gateway | Role::Operator | Role::Auditor | Role::Backup => {
                         format!("use it: pacsvault --ca {}/ca.pem --cert {cert} --key {key} ...", shown(&ca_dir))
                     }
                 };
@@ -91,8 +91,14 @@ pub fn pki(context: &Context, command: Pki) -> Result<(), Failure> {
             }
         }
         Pki::List { paths } => return list(context, &paths),
-        Pki::Secrets { dir, nodes, namespace, eviction_webhook, without_keys } => {
-            return secrets::run(context, &dir, &nodes, &namespace, eviction_webhook, without_keys);
+        Pki::Secrets { dir, nodes, namespace, eviction_webhook, backup, without_keys } => {
+            return secrets::run(
+                context,
+                &dir,
+                &nodes,
+                &namespace,
+                secrets::Wanted { eviction_webhook, backup, without_keys },
+            );
         }
         Pki::RotateCa { from, to } => {
             let authority = Authority::open(&from)?.follow(&to, wall_now())?;

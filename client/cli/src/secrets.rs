@@ -24,14 +24,20 @@ const WEBHOOK: &str = "eviction-webhook";
 /// Its certificate opens nothing, and nobody is reminded to renew it.
 const WEBHOOK_DAYS: u32 = 3_650;
 
+/// What the flags of the same names ask for.
+pub struct Wanted {
+    pub eviction_webhook: bool,
+    pub backup: bool,
+    pub without_keys: bool,
+}
+
 /// Prints a List for `kubectl apply -f -`.
 pub fn run(
     context: &Context,
     dir: &Path,
     nodes: &[SiteNodes],
     namespace: &str,
-    eviction_webhook: bool,
-    without_keys: bool,
+    Wanted { eviction_webhook, backup, without_keys }: Wanted,
 ) -> Result<(), Failure> {
     let authority = if dir.join("ca.pem").exists() {
         Authority::open(dir)?
@@ -73,10 +79,10 @@ pub fn run(
         .map_err(|error| Failure::failed("PV-BUG", format!("the namespace is no JSON: {error}")))?;
     place["metadata"]["name"] = json!(namespace);
     let mut items = vec![place, secret(namespace, "nodes", &Value::Object(files))];
-    for role in [Role::Operator, Role::Gateway] {
+    for role in [Role::Operator, Role::Gateway].into_iter().chain(backup.then_some(Role::Backup)) {
         let (certificate, key) = folder.member(role, PREFIX, &[])?;
         let mut files = json!({"ca.pem": ca, "cert.pem": certificate, "key.pem": key});
-        if let (Role::Gateway, Value::Object(files)) = (role, &mut files) {
+        if let (Role::Gateway | Role::Backup, Value::Object(files)) = (role, &mut files) {
             files.extend(keyring.clone());
         }
         items.push(secret(namespace, role.as_str(), &files));

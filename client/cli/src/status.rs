@@ -12,6 +12,7 @@ use pacsvault_runtime::wall_now;
 use pacsvault_view::{
     json,
     text::{node_state, volume_state},
+    way_back,
 };
 
 use super::{
@@ -56,8 +57,9 @@ async fn look(client: &Client) -> Look {
         let asked = tokio::time::timeout(ANSWER_WITHIN * 2, client.health()).await;
         asked.unwrap_or_else(|_| Err(Fault::new(Class::Retry, "PV-UNAVAILABLE", "no node told the health in time")))
     };
-    let (view, health) = tokio::join!(client.status(), health);
-    Look { view, health }
+    let way_back = tokio::time::timeout(ANSWER_WITHIN * 2, client.protection());
+    let (view, health, way_back) = tokio::join!(client.status(), health, way_back);
+    Look { view, health, way_back: way_back.ok().and_then(Result::ok) }
 }
 
 /// Everybody up, and somebody leads.
@@ -136,6 +138,7 @@ fn words(look: &Look, now_millis: u64) -> String {
         }
         Err(fault) => lines.push(format!("protection: unknown: {fault}")),
     }
+    lines.extend(look.way_back.iter().flat_map(way_back::words));
     let rows: Vec<Vec<String>> = view.nodes.iter().map(|node| row(node, layout)).collect();
     lines.push(String::new());
     lines.push(table(
@@ -255,7 +258,7 @@ mod tests {
             nodes,
             own_warnings: vec![],
         };
-        Look { view, health }
+        Look { view, health, way_back: None }
     }
 
     fn status_of(node: &NodeView, cluster: ClusterId) -> NodeStatus {

@@ -25,6 +25,8 @@ pub enum Principal {
     Operator(String),
     /// A person or tool that reads the audit log.
     Auditor(String),
+    /// A job that copies content out, and reports how that went.
+    Backup(String),
 }
 
 impl fmt::Display for Principal {
@@ -34,6 +36,7 @@ impl fmt::Display for Principal {
             Self::Gateway(name) => write!(f, "gateway/{name}"),
             Self::Operator(name) => write!(f, "operator/{name}"),
             Self::Auditor(name) => write!(f, "auditor/{name}"),
+            Self::Backup(name) => write!(f, "backup/{name}"),
         }
     }
 }
@@ -50,6 +53,7 @@ impl FromStr for Principal {
             "gateway" => Ok(Self::Gateway(name.to_string())),
             "operator" => Ok(Self::Operator(name.to_string())),
             "auditor" => Ok(Self::Auditor(name.to_string())),
+            "backup" => Ok(Self::Backup(name.to_string())),
             _ => Err(bad()),
         }
     }
@@ -135,7 +139,7 @@ mod tests {
 
     #[test]
     fn principals_read_back_as_they_are_shown() {
-        for text in ["node/a1", "gateway/main", "operator/alice", "auditor/eve"] {
+        for text in ["node/a1", "gateway/main", "operator/alice", "auditor/eve", "backup/main"] {
             assert_eq!(text.parse::<Principal>().expect("a principal").to_string(), text);
         }
         for bad in ["a1", "user/eve", "node/", "node/A 1", ""] {

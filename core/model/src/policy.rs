@@ -15,12 +15,13 @@ use crate::origin::{ON_BEHALF_OF_BYTES_MAX, Principal};
 use crate::wire::{Invalid, Parsed, text, v1};
 
 /// All roles.
-pub const ROLES: [&str; 6] = ["reader", "writer", "curator", "auditor", "operator", "emergency"];
+pub const ROLES: [&str; 7] = ["reader", "writer", "curator", "auditor", "operator", "emergency", BACKUP];
+/// A role, a kind of certificate, and the purpose of all that such a certificate reads.
+pub const BACKUP: &str = "backup";
 /// Why somebody may say that they ask. Words, not texts: they stay in the audit log for ever.
-pub const PURPOSES: [&str; 7] =
-    ["treatment", "payment", "operations", "research", "legal", "patient-request", "backup"];
+pub const PURPOSES: [&str; 7] = ["treatment", "payment", "operations", "research", "legal", "patient-request", BACKUP];
 /// Kinds of subjects that certificates prove.
-const CERTIFICATES: [&str; 3] = ["gateway", "operator", "auditor"];
+const CERTIFICATES: [&str; 4] = ["gateway", "operator", "auditor", BACKUP];
 /// Kinds of subjects that a door names by its own word.
 pub const DOORS: [&str; 3] = ["ae", "web", "console"];
 /// Stands for every name, and for all tenants with the cluster itself.
@@ -47,7 +48,7 @@ impl Need {
     /// Sees how the cluster is: any role in any tenant.
     pub const STATUS: Self = Self::of("status", &ROLES);
     /// Is told where content lies, and its key.
-    pub const READ: Self = Self::of("read", &["reader", "curator"]);
+    pub const READ: Self = Self::of("read", &["reader", "curator", BACKUP]);
     /// Is shown what was, also what was deleted since.
     pub const READ_PAST: Self = Self::of("read", &["curator"]);
     /// Stores.
@@ -57,9 +58,11 @@ impl Need {
     /// Deletes, erases, releases holds.
     pub const DELETE: Self = Self { destructive: true, ..Self::of("delete", &["curator"]) };
     /// Sees what keeps studies.
-    pub const EXPLAIN: Self = Self::of("explain", &["curator", "auditor", "operator"]);
+    pub const EXPLAIN: Self = Self::of("explain", &["curator", "auditor", "operator", BACKUP]);
     /// Reads the audit log.
-    pub const AUDIT: Self = Self::of("read-audit", &["auditor"]);
+    pub const AUDIT: Self = Self::of("read-audit", &["auditor", BACKUP]);
+    /// Tells how a backup, a drill or a medium has turned out.
+    pub const REPORT: Self = Self::of("report", &["operator", BACKUP]);
     /// Looks after nodes, volumes, profiles and keys.
     pub const OPERATE: Self = Self::of("operate", &["operator"]);
     /// Changes the policy, empties the trash, gives up nodes.
@@ -161,9 +164,12 @@ pub struct Policy(v1::Policy);
 impl Eq for Policy {}
 
 impl Policy {
-    /// The policy of a new cluster: gateways and their doors reach the tenant `main`, and no other.
+    /// The policy of a new cluster: gateways and their doors reach the tenant `main`, and no other. Backups read all.
     pub fn first() -> Self {
-        Self::granting("main")
+        let mut first = Self::granting("main");
+        let (to, tenant) = (format!("{BACKUP}/{ALL}"), ALL.to_owned());
+        first.0.grants.push(v1::Grant { to, tenant, roles: vec![BACKUP.to_owned()], unattended: false });
+        first
     }
 
     /// What counts in a cluster of an earlier release until it is given a policy: all is as it was.
@@ -203,7 +209,13 @@ impl Policy {
     /// The version of commands that is needed to read all that it says.
     pub fn commands_version(&self) -> u32 {
         let is_new = self.0.tenants.iter().any(|own| own.trash_bytes_max.is_some());
-        if is_new { HISTORY_VERSION } else { GOVERNANCE_VERSION }
+        if is_new || self.names_backups() { HISTORY_VERSION } else { GOVERNANCE_VERSION }
+    }
+
+    fn names_backups(&self) -> bool {
+        let mut subjects = self.0.grants.iter().map(|grant| &grant.to).chain(&self.0.revoked);
+        let mut roles = self.0.grants.iter().flat_map(|grant| &grant.roles);
+        subjects.any(|subject| kind_of(subject) == BACKUP) || roles.any(|role| role == BACKUP)
     }
 
     /// For how many seconds a node serves without having reached a leader.

@@ -559,6 +559,8 @@ calls! {
         /// See `governance.proto`.
         Overview(Box<v1::OverviewRequest>) => Box<v1::OverviewReply>,
         /// See `governance.proto`.
+        Protection(Box<v1::ProtectionRequest>) => Box<v1::ProtectionReply>,
+        /// See `governance.proto`.
         Explain(Box<v1::ExplainRequest>) => Box<v1::ExplainReply>,
         /// See `governance.proto`.
         Differences(Box<v1::DifferencesRequest>) => Box<v1::DifferencesReply>,
@@ -604,6 +606,7 @@ impl Request {
                     | Self::Outdated(_)
                     | Self::Access(_)
                     | Self::Overview(_)
+                    | Self::Protection(_)
                     | Self::Explain(_)
                     | Self::ListShares(_)
                     | Self::OpenShare(_)

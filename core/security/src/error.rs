@@ -53,7 +53,7 @@ pub enum Error {
     },
     /// A certificate names a role this version does not know.
     #[error(
-        "the certificate's role {role:?} is unknown: roles are node, gateway, operator and auditor; \
+        "the certificate's role {role:?} is unknown: roles are node, gateway, operator, auditor and backup; \
          issue it again with one of these, or upgrade this process first"
     )]
     UnknownRole {

@@ -29,11 +29,13 @@ pub enum Role {
     Operator,
     /// May look, never change.
     Auditor,
+    /// A job that reads everything and reports, and can neither store nor delete.
+    Backup,
 }
 
 impl Role {
     /// All roles, in the order of the documentation.
-    pub const ALL: [Self; 4] = [Self::Node, Self::Gateway, Self::Operator, Self::Auditor];
+    pub const ALL: [Self; 5] = [Self::Node, Self::Gateway, Self::Operator, Self::Auditor, Self::Backup];
 
     /// The word in certificates and file names.
     pub fn as_str(self) -> &'static str {
@@ -42,6 +44,7 @@ impl Role {
             Self::Gateway => "gateway",
             Self::Operator => "operator",
             Self::Auditor => "auditor",
+            Self::Backup => "backup",
         }
     }
 
@@ -112,6 +115,7 @@ impl Identity {
             Role::Gateway => Some(Principal::Gateway(self.name.clone())),
             Role::Operator => Some(Principal::Operator(self.name.clone())),
             Role::Auditor => Some(Principal::Auditor(self.name.clone())),
+            Role::Backup => Some(Principal::Backup(self.name.clone())),
         }
     }
 

@@ -87,7 +87,7 @@ fn certificates_without_exactly_one_known_identity_are_refused() {
     assert!(matches!(read(&["pacsvault://12/node/a"]), Err(Error::Identity { .. })));
     let error = read(&[&format!("pacsvault://{id}/janitor/a")]).unwrap_err();
     assert!(matches!(error, Error::UnknownRole { .. }));
-    assert!(error.to_string().contains("roles are node, gateway, operator and auditor"), "{error}");
+    assert!(error.to_string().contains("roles are node, gateway, operator, auditor and backup"), "{error}");
     assert!(matches!(Identity::from_certificate(b"garbage"), Err(Error::Malformed { .. })));
 }
 

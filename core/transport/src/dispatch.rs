@@ -41,6 +41,8 @@ use crate::{
 
 /// Path of the thin clients' service.
 const ARCHIVE: &str = "/pacsvault.v1.Archive/";
+/// Its methods that change nothing.
+const ARCHIVE_READS: [&str; 5] = ["Get", "Head", "List", "Verify", "Receipt"];
 /// Paths that any member may use.
 const OPEN: [&str; 2] = ["/grpc.health.v1.Health/", "/grpc.reflection.v1.ServerReflection/"];
 
@@ -208,8 +210,8 @@ async fn decide(
     let path = request.uri().path();
     let answered = if let Some(method) = Method::from_path(path) {
         unary(shared, peer, method, unread, request).await
-    } else if path.starts_with(ARCHIVE) {
-        match roles::check(peer, Kind::Archive) {
+    } else if let Some(method) = path.strip_prefix(ARCHIVE) {
+        match roles::check(peer, if ARCHIVE_READS.contains(&method) { Kind::ReadArchive } else { Kind::Archive }) {
             Ok(caller) => {
                 let mut request = request;
                 request.extensions_mut().insert(caller);

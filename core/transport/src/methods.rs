@@ -82,6 +82,7 @@ pub enum Method {
     VerifyShards,
     Access,
     Overview,
+    Protection,
     Explain,
     Differences,
     Audit,
@@ -94,9 +95,9 @@ pub enum Method {
 }
 
 /// Path, method, kind for authorization, lane.
-const METHODS: [(&str, Method, Kind, Lane); 37] = [
+const METHODS: &[(&str, Method, Kind, Lane)] = &[
     ("/pacsvault.v1.Shards/PutShard", Method::PutShard, Kind::Shards, Lane::Bulk),
-    ("/pacsvault.v1.Shards/GetShard", Method::GetShard, Kind::Shards, Lane::Bulk),
+    ("/pacsvault.v1.Shards/GetShard", Method::GetShard, Kind::ReadShards, Lane::Bulk),
     ("/pacsvault.v1.Consensus/Raft", Method::Raft, Kind::Consensus, Lane::Consensus),
     ("/pacsvault.v1.Consensus/SnapshotFiles", Method::SnapshotFiles, Kind::Consensus, Lane::Control),
     ("/pacsvault.v1.Consensus/SnapshotRead", Method::SnapshotRead, Kind::Consensus, Lane::Bulk),
@@ -124,14 +125,15 @@ const METHODS: [(&str, Method, Kind, Lane); 37] = [
     ("/pacsvault.v1.Admin/VerifyShards", Method::VerifyShards, Kind::Prove, Lane::Control),
     ("/pacsvault.v1.Governance/Access", Method::Access, Kind::Governance, Lane::Control),
     ("/pacsvault.v1.Governance/Overview", Method::Overview, Kind::Governance, Lane::Control),
+    ("/pacsvault.v1.Governance/Protection", Method::Protection, Kind::Governance, Lane::Control),
     ("/pacsvault.v1.Governance/Explain", Method::Explain, Kind::Governance, Lane::Control),
     ("/pacsvault.v1.Governance/Differences", Method::Differences, Kind::Governance, Lane::Control),
     ("/pacsvault.v1.Governance/Audit", Method::Audit, Kind::Governance, Lane::Control),
-    ("/pacsvault.v1.Governance/PlaceHold", Method::PlaceHold, Kind::Governance, Lane::Control),
-    ("/pacsvault.v1.Governance/CreateShare", Method::CreateShare, Kind::Governance, Lane::Control),
+    ("/pacsvault.v1.Governance/PlaceHold", Method::PlaceHold, Kind::Intervene, Lane::Control),
+    ("/pacsvault.v1.Governance/Emergency", Method::Emergency, Kind::Intervene, Lane::Control),
+    ("/pacsvault.v1.Governance/CreateShare", Method::CreateShare, Kind::Intervene, Lane::Control),
     ("/pacsvault.v1.Governance/ListShares", Method::ListShares, Kind::Governance, Lane::Control),
     ("/pacsvault.v1.Governance/OpenShare", Method::OpenShare, Kind::Governance, Lane::Control),
-    ("/pacsvault.v1.Governance/Emergency", Method::Emergency, Kind::Governance, Lane::Control),
     ("/pacsvault.v1.Governance/Remains", Method::Remains, Kind::Governance, Lane::Control),
 ];
 
@@ -222,6 +224,7 @@ pub fn encode_request(request: Request) -> Result<(Method, Payload), Fault> {
         Request::VerifyShards(verify) => (Method::VerifyShards, encoded::<v1::VerifyShardsRequest, _>(verify)),
         Request::Access(it) => (Method::Access, Payload::of(it)),
         Request::Overview(it) => (Method::Overview, Payload::of(it)),
+        Request::Protection(it) => (Method::Protection, Payload::of(it)),
         Request::Explain(it) => (Method::Explain, Payload::of(it)),
         Request::Differences(it) => (Method::Differences, Payload::of(it)),
         Request::Audit(it) => (Method::Audit, Payload::of(it)),
@@ -289,6 +292,7 @@ pub fn decode_request(method: Method, caller: &Principal, frames: Frames) -> Par
         Method::VerifyShards => Request::VerifyShards(decoded::<v1::VerifyShardsRequest, _>(frames)?),
         Method::Access => Request::Access(read(frames)?),
         Method::Overview => Request::Overview(read(frames)?),
+        Method::Protection => Request::Protection(read(frames)?),
         Method::Explain => Request::Explain(read(frames)?),
         Method::Differences => Request::Differences(read(frames)?),
         Method::Audit => Request::Audit(read(frames)?),
@@ -338,6 +342,7 @@ pub fn encode_reply(reply: &Reply) -> Result<Payload, Fault> {
         }
         Reply::Access(it) => Payload::of(it),
         Reply::Overview(it) => Payload::of(it),
+        Reply::Protection(it) => Payload::of(it),
         Reply::Explain(it) => Payload::of(it),
         Reply::Differences(it) => Payload::of(it),
         Reply::Audit(it) => Payload::of(it),
@@ -393,6 +398,7 @@ fn parse_reply(method: Method, frames: Frames) -> Parsed<Reply> {
         }
         Method::Access => Reply::Access(read(frames)?),
         Method::Overview => Reply::Overview(read(frames)?),
+        Method::Protection => Reply::Protection(read(frames)?),
         Method::Explain => Reply::Explain(read(frames)?),
         Method::Differences => Reply::Differences(read(frames)?),
         Method::Audit => Reply::Audit(read(frames)?),

@@ -14,9 +14,12 @@
 //!
 //! **What an operator is not trusted with.** What nodes find out themselves (that one is silent, that a shard is damaged,
 //! where a stripe has been brought to) is not taken from people: a slip there would count shards that are not there.
+//!
+//! **What a backup is trusted with.** It reads everything, and reports. Whatever the policy grants it, it stores, deletes and
+//! changes nothing else: who takes over the machine of the backups cannot destroy the vault, too.
 
 use pacsvault_model::{
-    catalog::{Command, Seal},
+    catalog::{Command, Seal, govern::Govern},
     layout::{NodeState, VolumeState},
     wire::EncodedCommand,
 };
@@ -28,8 +31,10 @@ use crate::fault::DENIED;
 /// Kinds of requests that are allowed or refused together.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
-    /// Write and read shards.
+    /// Write shards.
     Shards,
+    /// Read shards.
+    ReadShards,
     /// Look up, list.
     Catalog,
     /// Propose commands.
@@ -42,30 +47,37 @@ pub enum Kind {
     Join,
     /// Initialise a cluster, change volumes and profiles, move leadership.
     Administer,
-    /// The thin clients' service.
+    /// Store and delete through the thin clients' service.
     Archive,
+    /// Read through it.
+    ReadArchive,
     /// Signs of life, tasks of repair.
     Healing,
     /// Prove shards from the disk.
     Prove,
-    /// Access, audit and retention.
+    /// Ask about access, audit and retention.
     Governance,
+    /// Place holds, take emergency access.
+    Intervene,
 }
 
 /// One row per kind: the roles that may. "Nodes all" keeps forwarding between nodes simple; a node's key can do
 /// anything in its cluster anyway, since nodes apply the log.
-const ALLOWED: [(Kind, &[Role], &str); 11] = [
-    (Kind::Shards, &[Role::Node, Role::Gateway], "read or write shards"),
-    (Kind::Catalog, &[Role::Node, Role::Gateway, Role::Operator], "read the catalog"),
-    (Kind::Propose, &[Role::Node, Role::Gateway, Role::Operator], "change the catalog"),
+const ALLOWED: &[(Kind, &[Role], &str)] = &[
+    (Kind::Shards, &[Role::Node, Role::Gateway], "write shards"),
+    (Kind::ReadShards, &[Role::Node, Role::Gateway, Role::Backup], "read shards"),
+    (Kind::Catalog, &[Role::Node, Role::Gateway, Role::Operator, Role::Backup], "read the catalog"),
+    (Kind::Propose, &[Role::Node, Role::Gateway, Role::Operator, Role::Backup], "change the catalog"),
     (Kind::Consensus, &[Role::Node], "take part in consensus"),
     (Kind::Status, &Role::ALL, "see the cluster's status"),
     (Kind::Join, &[Role::Node], "join the cluster"),
     (Kind::Administer, &[Role::Node, Role::Operator], "administer the cluster"),
-    (Kind::Archive, &[Role::Node, Role::Gateway, Role::Operator], "store or read studies"),
+    (Kind::Archive, &[Role::Node, Role::Gateway, Role::Operator], "store or delete studies"),
+    (Kind::ReadArchive, &[Role::Node, Role::Gateway, Role::Operator, Role::Backup], "read studies"),
     (Kind::Healing, &[Role::Node], "take part in healing"),
     (Kind::Prove, &[Role::Node, Role::Operator], "have shards proven from the disk"),
     (Kind::Governance, &Role::ALL, "ask about access, audit and retention"),
+    (Kind::Intervene, &[Role::Node, Role::Gateway, Role::Operator, Role::Auditor], "change what is kept or shown"),
 ];
 
 /// The caller, if `identity` may ask for `kind`.
@@ -94,6 +106,7 @@ fn check_commands<'a>(caller: &Principal, commands: impl IntoIterator<Item = &'a
         (Principal::Gateway(name), command) => check_gateway(name, command),
         (Principal::Operator(name), command) => check_operator(name, command),
         (Principal::Auditor(name), _) => Err(denied(format!("auditor {name} changes nothing"))),
+        (Principal::Backup(name), command) => check_backup(name, command),
         // It gives up shards for others that nobody here can compare with them. The leader's coordinator asks its own node next.
         (Principal::Node(_), Command::Replace(_)) => {
             Err(Fault::new(Class::Retry, "PV-NOT-LEADER", "only the leader itself re-encodes"))
@@ -164,6 +177,15 @@ fn check_gateway(name: &str, command: &Command) -> Result<(), Fault> {
     }
 }
 
+/// Refuses all that the backup `name` proposes but a report.
+fn check_backup(name: &str, command: &Command) -> Result<(), Fault> {
+    let is_report = |govern: &Govern| matches!(govern, Govern::Report(report) if !report.message().retired);
+    match command {
+        Command::Govern(govern) if is_report(govern) => Ok(()),
+        _ => Err(denied(format!("backup {name} may read and report only: it stores, deletes and changes nothing"))),
+    }
+}
+
 fn denied(text: String) -> Fault {
     Fault::new(Class::Reject, DENIED, text)
 }
@@ -190,9 +212,9 @@ mod tests {
 
     #[test]
     fn nodes_may_all_and_auditors_reach_no_content() {
-        for (kind, ..) in ALLOWED {
+        for &(kind, ..) in ALLOWED {
             assert!(check(&identity(Role::Node), kind).is_ok(), "{kind:?}");
-            let is_open = matches!(kind, Kind::Status | Kind::Governance);
+            let is_open = matches!(kind, Kind::Status | Kind::Governance | Kind::Intervene);
             assert_eq!(check(&identity(Role::Auditor), kind).is_ok(), is_open, "{kind:?}");
         }
     }

@@ -319,7 +319,7 @@ impl Members {
         let of_peer = open.get(peer).copied().unwrap_or_default();
         let max = match peer.role {
             Role::Node => max,
-            Role::Gateway | Role::Operator | Role::Auditor => max - max / 4,
+            Role::Gateway | Role::Operator | Role::Auditor | Role::Backup => max - max / 4,
         };
         let left = max.saturating_sub(open.values().sum());
         if of_peer >= left.min(limits::PEER_CONNECTIONS_MAX) {

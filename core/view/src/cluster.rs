@@ -10,6 +10,7 @@ use pacsvault_model::{
     health::report::Health,
     ids::{ClusterId, NodeId, NodeName, SiteName},
     layout::{Layout, Node, NodeState},
+    wire::v1,
 };
 use pacsvault_ports::peer::{Fault, NodeStatus, Target, Warning};
 
@@ -86,6 +87,8 @@ pub struct Look {
     pub view: ClusterView,
     /// How close to loss content is, and what is being done about it.
     pub health: Result<Health, Fault>,
+    /// Backups, drills, media and the trash, if somebody tells.
+    pub way_back: Option<v1::ProtectionReply>,
 }
 
 impl ClusterView {

@@ -32,6 +32,7 @@ pub fn status(look: &Look) -> Value {
             "node": who, "code": it.code, "message": it.message, "action": it.action,
         })).collect::<Vec<_>>(),
         "health": look.health.as_ref().ok().map(|it| health(it, layout)),
+        "way_back": look.way_back.as_ref().map(crate::way_back::json),
         "health_error": look.health.as_ref().err().map(|fault| json!({"code": fault.code, "message": fault.message})),
     })
 }

@@ -7,5 +7,6 @@
 pub mod cluster;
 pub mod json;
 pub mod text;
+pub mod way_back;
 
 pub use cluster::{ANSWER_WITHIN, ClusterView, Look, NodeView, RaftRole};

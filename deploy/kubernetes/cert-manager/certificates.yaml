@@ -1,5 +1,5 @@
-# One for each node, one for the Job that founds the cluster, and one for a gateway. Who it is for stands in the URI; the zeros become
-# the cluster's id.
+# One for each node, one for the Job that founds the cluster, one for a gateway and one for backups. Who it is for stands in the URI; the
+# zeros become the cluster's id.
 apiVersion: cert-manager.io/v1
 kind: Issuer
 metadata: {name: pacsvault-ca, namespace: pacsvault}
@@ -83,5 +83,15 @@ spec:
   secretName: pacsvault-gateway
   issuerRef: {name: pacsvault-ca}
   uris: ["pacsvault://0/gateway/pacsvault"]
+  usages: [digital signature, client auth]
+  privateKey: {algorithm: ECDSA, size: 256, encoding: PKCS8, rotationPolicy: Always}
+---
+apiVersion: cert-manager.io/v1
+kind: Certificate
+metadata: {name: pacsvault-backup, namespace: pacsvault}
+spec:
+  secretName: pacsvault-backup
+  issuerRef: {name: pacsvault-ca}
+  uris: ["pacsvault://0/backup/pacsvault"]
   usages: [digital signature, client auth]
   privateKey: {algorithm: ECDSA, size: 256, encoding: PKCS8, rotationPolicy: Always}

@@ -10,6 +10,8 @@
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources: [../three-zones, certificates.yaml]
+# For backups and drills; ../../README.md says what else they need:
+# components: [../backup]
 configMapGenerator:
   - name: pacsvault-cluster
     namespace: pacsvault
@@ -84,3 +86,14 @@ patches:
           sources:
             - secret: {name: pacsvault-keyring}
             - secret: {name: pacsvault-gateway, items: [{key: ca.crt, path: ca.pem}, {key: tls.crt, path: cert.pem}, {key: tls.key, path: key.pem}]}
+  - target: {kind: CronJob}
+    patch: |-
+      - {op: test, path: /spec/jobTemplate/spec/template/spec/volumes/0/name, value: certificates}
+      - {op: remove, path: /spec/jobTemplate/spec/template/spec/volumes/0/secret}
+      - op: add
+        path: /spec/jobTemplate/spec/template/spec/volumes/0/projected
+        value:
+          defaultMode: 0440
+          sources:
+            - secret: {name: pacsvault-keyring, optional: true}
+            - secret: {name: pacsvault-backup, items: [{key: ca.crt, path: ca.pem}, {key: tls.crt, path: cert.pem}, {key: tls.key, path: key.pem}]}

@@ -7,13 +7,13 @@ use futures::future::join_all;
 use pacsvault_model::{
     catalog::{
         View,
-        govern::{Accessed, Govern, approval, keep, past, trash},
+        govern::{Accessed, Govern, approval, keep, past, report, trash},
         query,
     },
     ids::{Extent, ShardIndex, StripeIndex, Tenant, VolumeId, WallMillis},
     layout::NodeState,
     limits::LIST_ROWS_MAX,
-    policy::{Need, Policy, Within, check_label},
+    policy::{BACKUP, Need, Policy, Within, check_label},
     shard::ShardId,
     wire::{Invalid, optional_text, text, v1},
 };
@@ -50,7 +50,7 @@ impl Asking<'_> {
 
     pub(crate) async fn overview(&self, asked: v1::OverviewRequest) -> Result<v1::OverviewReply, Error> {
         let tenant: Tenant = text("tenant", &asked.tenant)?;
-        let (whole, own) = (Need::of("read-policy", &["operator", "auditor"]), Extent::all(&tenant));
+        let (whole, own) = (Need::of("read-policy", &["operator", "auditor", BACKUP]), Extent::all(&tenant));
         if asked.whole { self.require(whole, None) } else { self.require(Need::EXPLAIN, Some(&own)) }.await?;
         let sees_all = self.may(whole, Within::Cluster);
         let (mut policy, now) = (self.governance.policy().message().clone(), self.governance.now()?);
@@ -67,6 +67,9 @@ impl Asking<'_> {
             requests
                 .retain(|it| now.0 < it.until_millis && approval::tenant_of(it).map_or(sees_all, |own| own == tenant));
             let (holds, stopped) = (keep::holds_in(view, &tenant)?, trash::stopped(view)?.contains(&tenant));
+            let reports = report::records(view, &report::Kind::ALL)?;
+            let tenants = if asked.whole { query::tenants(view)? } else { Vec::new() };
+            let tenants = tenants.iter().map(ToString::to_string).collect();
             Ok(v1::OverviewReply {
                 policy: Some(policy),
                 holds,
@@ -75,6 +78,8 @@ impl Asking<'_> {
                 trash_bytes,
                 trash_bytes_max,
                 trash_s,
+                reports,
+                tenants,
             })
         });
         reply.await

@@ -36,7 +36,7 @@ fn source(command: &Command) -> Source {
     let Command::Govern(govern) = command else { return Source::Anybody };
     match **govern {
         Govern::Record(_) | Govern::Retain { .. } | Govern::Hold(..) | Govern::Emergency(..) => Source::Node,
-        Govern::Restore(_) | Govern::Revert(..) | Govern::Decline(_) => Source::Anybody,
+        Govern::Restore(_) | Govern::Revert(..) | Govern::Report(_) | Govern::Decline(_) => Source::Anybody,
         Govern::SetPolicy(_)
         | Govern::Release(..)
         | Govern::Purge(_)
@@ -139,6 +139,8 @@ impl Asking<'_> {
                 Govern::Purge(extent) => (Need::CONTROL.to("purge"), Some(extent.clone())),
                 Govern::Resume(tenant) => (Need::CONTROL.to("resume-deleting"), Some(Extent::all(tenant))),
                 Govern::Unshare(study, _) => (Need::CURATE.to("unshare"), Some(study.clone())),
+                Govern::Report(report) if report.message().retired => (Need::OPERATE.to("retire"), None),
+                Govern::Report(_) => (Need::REPORT, None),
                 Govern::Request(commands) => {
                     approval::check(commands).map_err(|why| rejected(&why))?;
                     return commands.iter().try_for_each(|command| self.needs(command, needs));

@@ -8,18 +8,19 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use pacsvault_model::{
     catalog::{
+        Rejection,
         command::Attribute,
-        govern::{Accessed, Govern, access, keep, log},
+        govern::{Accessed, Govern, HISTORY_VERSION, access, keep, log},
     },
     ids::{Collection, Digest, Extent, Tenant, Uid},
     origin::{Origin, Principal},
-    policy::{Asker, DOORS, Denial, Need, PURPOSES, Within, check_subject, step_up_s},
+    policy::{Asker, BACKUP, DOORS, Denial, Need, PURPOSES, Within, check_subject, kind_of, step_up_s},
     wire::{Invalid, v1},
 };
 use pacsvault_ports::{
     BoxFuture,
     env::timeout,
-    peer::{Class, Fault, Find, FindLevel, Reply, Request, Scope, Service},
+    peer::{Class, Fault, Find, FindLevel, Reply, Request, Scope, Service, rejected},
     trail::{Actor, Trail, current_actor},
 };
 
@@ -99,6 +100,7 @@ impl Governance {
             _ => actor = actor.filter(|_| !matches!(caller, Principal::Node(_))),
         }
         let asker = self.identify(&caller, actor.as_deref()).await?;
+        self.check_known(&asker.principal)?;
         Asking { governance: self, caller, asker, actor }.answer(request).await
     }
 
@@ -108,6 +110,18 @@ impl Governance {
         let asker = self.identify(&caller, Some(&Actor { token: String::new(), ..actor.clone() })).await?;
         let asking = Asking { governance: self, caller, asker, actor: None };
         asking.answer_share(Digest::of(actor.token.as_bytes()), request).await
+    }
+
+    /// Refuses a principal whose name some member could not read in the log, were it only in the record of a refusal.
+    fn check_known(&self, principal: &Principal) -> Result<(), Fault> {
+        if !matches!(principal, Principal::Backup(_)) {
+            return Ok(());
+        }
+        match self.replica()?.layout().map(|layout| layout.format) {
+            Some(HISTORY_VERSION..) => Ok(()),
+            Some(present) => Err(rejected(&Rejection::UpgradePending { needed: HISTORY_VERSION, present })),
+            None => Err(Fault::new(Class::Retry, "PV-NOT-MEMBER", "this node is no member yet")),
+        }
     }
 
     fn is_in_touch(&self) -> bool {
@@ -136,8 +150,11 @@ impl Governance {
         if let (Principal::Node(_), Some(principal)) = (caller, &actor.principal) {
             asker.principal = principal.clone();
         }
-        for subject in [&actor.door, &actor.recipient].into_iter().filter(|subject| !subject.is_empty()) {
-            check_subject("pacsvault-for", subject, &DOORS)?;
+        if !actor.door.is_empty() {
+            check_subject("pacsvault-for", &actor.door, &DOORS)?;
+        }
+        if !actor.recipient.is_empty() {
+            check_subject("pacsvault-recipient", &actor.recipient, &[&DOORS[..], &["medium"]].concat())?;
         }
         if self.policy().is_revoked(&actor.recipient) {
             return Err(denied(format!("{} is revoked", actor.recipient)));
@@ -195,6 +212,7 @@ impl Asking<'_> {
             Request::Propose(proposal) => return self.propose(proposal).await,
             Request::Access(it) => return Ok(Reply::Access(Box::pin(self.access(*it)).await?.into())),
             Request::Overview(it) => return Ok(Reply::Overview(Box::pin(self.overview(*it)).await?.into())),
+            Request::Protection(_) => return Ok(Reply::Protection(Box::pin(self.protection()).await?.into())),
             Request::Explain(it) => return Ok(Reply::Explain(Box::pin(self.explain(*it)).await?.into())),
             Request::Differences(it) => return Ok(Reply::Differences(Box::pin(self.differences(*it)).await?.into())),
             Request::Audit(it) => return Ok(Reply::Audit(Box::pin(self.audit(*it)).await?.into())),
@@ -254,6 +272,11 @@ impl Asking<'_> {
         let roles = need.roles.join(" or ");
         Err(match (denial, within) {
             (Denial::Revoked(subject), _) => denied(format!("{subject} is revoked")),
+            (Denial::NoRole(subject), _) if kind_of(&subject) == BACKUP && need.roles.contains(&BACKUP) => {
+                denied(format!(
+                    "{subject} lacks the role {BACKUP}: an operator gives it with `pacsvault access grant {subject} {BACKUP} --all-tenants`"
+                ))
+            }
             (Denial::NoRole(subject), _) if need.roles == Need::STATUS.roles => {
                 denied(format!("{subject} has no role"))
             }
@@ -296,6 +319,7 @@ impl Asking<'_> {
     pub fn accessed(&self, action: &str, extents: impl IntoIterator<Item = Extent>) -> Accessed {
         let (purpose, recipient) =
             self.actor.as_ref().map(|it| (it.purpose.clone(), it.recipient.clone())).unwrap_or_default();
+        let purpose = if matches!(self.asker.principal, Principal::Backup(_)) { BACKUP.to_owned() } else { purpose };
         Accessed {
             action: action.to_owned(),
             extents: extents.into_iter().collect(),

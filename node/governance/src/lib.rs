@@ -9,13 +9,14 @@
 //! - What loosens protection enters the log only at the leader that has seen who asks. No node's word counts for it.
 //!
 //! `guard` decides about requests, `commands` about proposals. `answers` and `audit` serve `governance.proto`. `rules` gives studies
-//! their dates, `share` answers the holders of links, and `upkeep` runs in the background. Left to the catalog: holds, dates, the trash
-//! and the second person.
+//! their dates, `share` answers the holders of links, `protection` watches backups and drills, and `upkeep` runs in the background. Left
+//! to the catalog: holds, dates, the trash and the second person.
 
 mod answers;
 mod audit;
 mod commands;
 mod guard;
+mod protection;
 pub mod rules;
 mod share;
 mod upkeep;

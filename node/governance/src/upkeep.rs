@@ -16,7 +16,7 @@ use pacsvault_model::{
 };
 use pacsvault_ports::peer::{Class, Fault, Freshness, Warning, accepted};
 
-use crate::{Error, Governance, rules};
+use crate::{Error, Governance, protection, rules};
 
 /// Pause between two looks. A study that is coming in costs one entry each time.
 const LOOK_EVERY: Duration = Duration::from_secs(2);
@@ -211,7 +211,7 @@ impl Governance {
                     action,
                 )
             });
-            Ok::<_, Error>(emergencies.chain(stopped).collect())
+            Ok::<_, Error>(emergencies.chain(stopped).chain(protection::warnings(&self.protection()?)).collect())
         };
         all().unwrap_or_default()
     }

@@ -62,12 +62,13 @@ const HEALTH_EVERY_PER_NODE: Duration = Duration::from_millis(250);
 const FORM_BYTES_MAX: usize = 4 << 10;
 
 /// The fixed texts, by name.
-const ASSETS: [(&str, &str, &str); 8] = [
+const ASSETS: &[(&str, &str, &str)] = &[
     ("console.css", "text/css; charset=utf-8", include_str!("assets/console.css")),
     ("main.js", "text/javascript; charset=utf-8", include_str!("assets/main.js")),
     ("dom.js", "text/javascript; charset=utf-8", include_str!("assets/dom.js")),
     ("words.js", "text/javascript; charset=utf-8", include_str!("assets/words.js")),
     ("overview.js", "text/javascript; charset=utf-8", include_str!("assets/overview.js")),
+    ("way-back.js", "text/javascript; charset=utf-8", include_str!("assets/way-back.js")),
     ("what-if.js", "text/javascript; charset=utf-8", include_str!("assets/what-if.js")),
     ("study.js", "text/javascript; charset=utf-8", include_str!("assets/study.js")),
     ("icon.svg", "image/svg+xml", include_str!("assets/icon.svg")),
@@ -178,8 +179,9 @@ impl Console {
             self.peer.ask(&target, GetStatus, ANSWER_WITHIN).await.map(|status| (status, None))
         };
         let nodes = ClusterView::gather(self.cluster, self.layout(), vec![self.own.clone()], ask);
-        let (view, health) = tokio::join!(nodes, self.health());
-        let mut value = told::status(&Look { view, health });
+        let way_back = self.peer.ask(&self.own, Box::new(v1::ProtectionRequest {}), ANSWER_WITHIN * 2);
+        let (view, health, way_back) = tokio::join!(nodes, self.health(), way_back);
+        let mut value = told::status(&Look { view, health, way_back: way_back.ok().map(|all| *all) });
         let own = self.own.name.as_ref().map(|name| name.as_str());
         value["told_by"] = json!({"node": own, "time": now_text(), "asks_for_token": self.gate.asks()});
         *held = Some((Instant::now(), value.clone()));

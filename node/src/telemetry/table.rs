@@ -62,7 +62,7 @@ pub const SECTIONS: &[Section] = &[
     Section {
         title: "Requests",
         note: "Of the gRPC port. `operation` is service and method, such as `Archive/Put`; `role` is the caller's: node, gateway, \
-               operator. What a node asks of itself is not counted here; its volumes see it.",
+               operator, auditor, backup. What a node asks of itself is not counted here; its volumes see it.",
         metrics: &[
             histogram(
                 "pacsvault_request_duration_seconds",
@@ -233,6 +233,40 @@ pub const SECTIONS: &[Section] = &[
             ),
             counter("pacsvault_reconcile_passes_total", &[], "Comparisons of the catalog with a volume."),
             counter("pacsvault_reconcile_missing_shards_total", &[], "Shards that were missing in such a comparison."),
+        ],
+    },
+    Section {
+        title: "Backups, drills and the window",
+        note: "Only the leader tells them; they are 0 on a node that leads no longer. `kind` is backup, verify or drill, and `name` that \
+               of the repository: 16 at most. Tenants are the 100 with the fullest trash.",
+        metrics: &[
+            gauge("pacsvault_never_backed_up", &[], "1 while no repository has reported a good backup."),
+            gauge(
+                "pacsvault_report_state",
+                &["kind", "name"],
+                "1 good, 2 overdue, 3 the last run has failed, 4 the first drill is awaited; 0: retired.",
+            ),
+            gauge(
+                "pacsvault_report_good_timestamp_seconds",
+                &["kind", "name"],
+                "When the last good run ended, in seconds since 1970; 0: there was none.",
+            ),
+            gauge(
+                "pacsvault_report_due_timestamp_seconds",
+                &["kind", "name"],
+                "When the next good run is due; 0: never.",
+            ),
+            gauge("pacsvault_report_duration_seconds", &["kind", "name"], "How long the last run took."),
+            gauge("pacsvault_report_bytes", &["kind", "name"], "Bytes of content that the last run has reported."),
+            gauge("pacsvault_media", &["state"], "Offline media in the register: good, overdue, failed."),
+            gauge(
+                "pacsvault_media_next_due_timestamp_seconds",
+                &[],
+                "When the next of the good media is due to be read again; 0: never.",
+            ),
+            gauge("pacsvault_trash_window_seconds", &["tenant"], "How far back time travel and restoring reach."),
+            gauge("pacsvault_trash_bytes", &["tenant"], "Content that is deleted, and kept for that."),
+            gauge("pacsvault_trash_bound_bytes", &["tenant"], "Where deleting stops; 0: nowhere."),
         ],
     },
     Section {

@@ -199,6 +199,7 @@ impl Cluster {
         output(export.arg("--out").arg(dir.join("paper")))?;
         cluster.issue(&cluster.pki(), "operator", "admin")?;
         cluster.issue(&cluster.pki(), "gateway", "demo")?;
+        cluster.issue(&cluster.pki(), "backup", "main")?;
         let members = seated(members)?;
         let seeds = firsts(members.iter().map(|(member, seat)| (&member.site, &seat.advertise)));
         for (member, seat) in &members {
@@ -206,6 +207,7 @@ impl Cluster {
         }
         cluster.write_client_config("operator-admin", "admin.toml")?;
         cluster.write_client_config("gateway-demo", "client.toml")?;
+        cluster.write_client_config("backup-main", "backup.toml")?;
         Ok(cluster)
     }
 
@@ -341,6 +343,11 @@ impl Cluster {
     /// The command line with the certificate of an operator.
     pub fn admin(&self) -> Command {
         self.cli("admin.toml")
+    }
+
+    /// The command line with the certificate of a backup.
+    pub fn backup(&self) -> Command {
+        self.cli("backup.toml")
     }
 
     fn cli(&self, config: &str) -> Command {

@@ -191,6 +191,7 @@ def doors():
         "curator": "read find delete status",
         "auditor": "audit status",
         "operator": "operate status",
+        "backup": "read find audit status",
         "foreign": "status",
         "revoked": "",
         "nobody": "",
@@ -265,6 +266,72 @@ def doors():
     vault("audit verify", cert="operator-auditor")
     vault("access revoke gateway/demo")
     until("a gateway with open connections is shut out", lambda: HTTP.get(WEB + "/dicom-web/studies/1.1").status_code == 403)
+
+
+def backup():
+    """The certificate of backups, and what the cluster makes of its reports."""
+    put("1.1")
+    put("2.1", tenant="other")
+    job, ask = {"cert": "backup-main"}, lambda *asked, **more: call(*asked, cert="backup-main", **more)
+    way_back = lambda: vault("status")[0]["way_back"]
+    assert way_back()["reports"] == [], "a cluster that never had a backup is well all the same"
+    for way in ["", "--via-node"]:
+        vault(f"get --study 2.1 --tenant other --out back --purpose treatment {way}", **job)
+    assert {it["purpose"] for it in vault("audit show --by backup/main --action read")} == {"backup"}
+    assert ask("Archive/Receipt", {"key": key("1.1")}).signed_receipt
+    assert ask("Governance/Overview", {"tenant": "main", "whole": True}).tenants == ["main", "other"]
+    for line in ["policy show", "hold list", "explain 1.1", "audit verify", "find PatientID=P1"]:
+        vault(line, **job)
+
+    # No grant lets it do more.
+    vault("access grant backup/main reader writer curator auditor operator emergency --all-tenants --unattended")
+    for line in ["put image.dcm --tenant third", "rm --study 1.1 --yes", "erase --study 1.1 --yes", "access revoke gateway/demo"]:
+        vault(line, "PV-DENIED", **job)
+    commands = [{"delete": {"key": key("1.1")}}, {"govern": {"purge": "main"}}, {"govern": {"restore": "main"}}, {"retry_quarantined": True}]
+    refused = [("Catalog/Propose", {"commands": [it]}) for it in commands] + [
+        ("Archive/Put", {"header": {"key": key("1.1")}}, {"data": b"junk"}),
+        ("Archive/Delete", {"key": key("1.1")}),
+        ("Shards/PutShard", {}),
+        ("Governance/PlaceHold", {"extent": "main", "name": "case"}),
+        ("Governance/Emergency", {"tenant": "main", "patient": "P1", "reason": "why"}),
+        ("Admin/ScrubNow", {}),
+    ]
+    assert [it for it in refused if ask(*it) != "PERMISSION_DENIED"] == []
+
+    def report(kind, name="main", due_s=3600, cert="backup-main", **more):
+        told = {"kind": kind, "name": name, "ok": True, "due_millis": int((time.time() + due_s) * 1000)} | more
+        return call("Catalog/Propose", {"commands": [{"govern": {"report": told}}]}, cert=cert)
+
+    def warned():
+        return sorted(it["code"] for it in json.loads(run("status").stdout.splitlines()[0])["warnings"])
+
+    assert report("backup", retired=True) == report("backup", cert="gateway-demo") == "PERMISSION_DENIED"
+    report("backup")
+    assert [(it["kind"], it["state"]) for it in way_back()["reports"]] == [("backup", "good"), ("drill", "awaited")]
+    report("drill", ok=False, detail="a digest differs")
+    report("verify", due_s=-1)
+    report("medium", "disc-1", due_s=-1)
+    assert warned() == ["PV-MEDIA-DUE", "PV-REPORT-FAILED", "PV-REPORT-OVERDUE"]
+    assert HTTP.get(CONSOLE + "/api/status").json()["way_back"]["media"]["overdue"] == 1
+    told = "".join(HTTP.get(f"http://{node['ops_listen']}/metrics").text for node in NODES)
+    assert re.search(r'^pacsvault_report_state\{.*kind="drill",name="main".*\} 3$', told, re.M), told
+    assert any(it.get("detail", "").startswith("drill main failed") for it in vault("audit show --action report"))
+    report("drill")
+    report("verify")
+    report("medium", "disc-1", cert="operator-admin", retired=True)
+    report("backup", "old", ok=False)
+    vault("reports retire old", "PV-DENIED", **job)
+    vault("reports retire old")
+    assert warned() == [] and [it["state"] for it in vault("reports list")] == ["good"] * 3
+
+    vault(f"trash limit --tenant other --size {Path('image.dcm').stat().st_size * 9 // 8} --yes")
+    vault("rm --study 2.1 --tenant other --yes")
+    assert warned() == ["PV-TRASH-FILLING"]
+
+    # As in a cluster that was upgraded.
+    vault("access withdraw backup/main reader writer curator auditor operator emergency --all-tenants")
+    vault("access withdraw backup/* backup --all-tenants")
+    vault("ls", "pacsvault access grant backup/main backup --all-tenants", **job)
 
 
 def people():

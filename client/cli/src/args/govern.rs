@@ -37,6 +37,9 @@ pub enum Govern {
     /// Show, verify, export and forward the audit log
     #[command(subcommand)]
     Audit(Audit),
+    /// What backups, verifications, drills and offline media have last reported
+    #[command(subcommand)]
+    Reports(Reports),
     /// Tell all that happened to a study, and by whom, from its first byte to now
     #[command(
         after_help = "Examples:\n  pacsvault custody 1.2.840.1\n  pacsvault audit export --study 1.2.840.1 --out custody.jsonl      the same with its proof"
@@ -103,6 +106,22 @@ pub enum Govern {
     },
 }
 
+/// Reports of backups, drills and media.
+#[derive(Debug, Subcommand)]
+pub enum Reports {
+    /// The last report of each repository and medium, and when the next is due
+    #[command(
+        after_help = "Examples:\n  pacsvault reports list\n  pacsvault audit show --action report --days 90      the earlier ones"
+    )]
+    List,
+    /// Expect nothing more of a repository that is given up
+    #[command(after_help = "Example:\n  pacsvault reports retire old-nas\n\nFor a medium: `pacsvault media retire`.")]
+    Retire {
+        /// As `reports list` shows it
+        name: String,
+    },
+}
+
 /// Roles.
 #[derive(Debug, Subcommand)]
 pub enum Access {
@@ -155,7 +174,7 @@ pub enum Access {
 /// Roles of one subject.
 #[derive(Debug, Args)]
 pub struct Roles {
-    /// KIND/NAME or KIND/*; kinds: gateway, operator, auditor, user, group, ae, web, console
+    /// KIND/NAME or KIND/*; kinds: gateway, operator, auditor, backup, user, group, ae, web, console
     pub subject: String,
     /// Which
     #[arg(required = true, value_parser = ROLES)]

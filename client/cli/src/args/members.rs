@@ -21,7 +21,7 @@ pub enum Pki {
     },
     /// Make a certificate and its key
     #[command(
-        after_help = "Examples:\n  pacsvault pki issue ./pki --role node east-1 --host 10.1.0.5 --host east-1.hospital.example\n  pacsvault pki issue ./pki --role gateway main\n  pacsvault pki issue ./pki --role operator alice\n  pacsvault pki issue ./out --ca-dir ./pki --role node east-2\n\nRoles: node (stores, votes), gateway (writes, reads, signs receipts), operator (administers),\nauditor (looks)."
+        after_help = "Examples:\n  pacsvault pki issue ./pki --role node east-1 --host 10.1.0.5 --host east-1.hospital.example\n  pacsvault pki issue ./pki --role gateway main\n  pacsvault pki issue ./pki --role operator alice\n  pacsvault pki issue ./pki --role backup main\n  pacsvault pki issue ./out --ca-dir ./pki --role node east-2\n\nRoles: node (stores, votes), gateway (writes, reads, signs receipts), operator (administers),\nauditor (looks), backup (reads all and reports; can neither store nor delete)."
     )]
     Issue {
         /// Folder for the new files; ca.pem and ca.key are there too, unless --ca-dir names their folder
@@ -30,7 +30,7 @@ pub enum Pki {
         #[arg(long, value_name = "DIR")]
         ca_dir: Option<PathBuf>,
         /// What the holder may do
-        #[arg(long, value_parser = parse_role, value_name = "node|gateway|operator|auditor")]
+        #[arg(long, value_parser = parse_role, value_name = "node|gateway|operator|auditor|backup")]
         role: Role,
         /// Name of the holder: a node's name, a gateway's, a person's
         name: String,
@@ -83,6 +83,9 @@ pub enum Pki {
         /// Also what makes Kubernetes ask before it evicts a node's pod: a certificate and the webhook's registration
         #[arg(long)]
         eviction_webhook: bool,
+        /// Also the Secret pacsvault-backup, with the certificate of backups and drills
+        #[arg(long)]
+        backup: bool,
         /// Leave out keyring.toml: these nodes store what they cannot read, and serve only clients that have the keys
         #[arg(long)]
         without_keys: bool,

@@ -90,7 +90,7 @@ pub(super) fn parse_past(text: &str) -> Result<WallMillis, String> {
 
 pub(super) fn parse_role(text: &str) -> Result<Role, String> {
     let known = Role::ALL.iter().find(|role| role.as_str() == text);
-    known.copied().ok_or_else(|| format!("{text:?} is not a role: node, gateway, operator or auditor"))
+    known.copied().ok_or_else(|| format!("{text:?} is not a role: node, gateway, operator, auditor or backup"))
 }
 
 /// How many nodes a site has: `SITE=NODES`.

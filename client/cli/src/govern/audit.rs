@@ -17,7 +17,7 @@ use pacsvault_files::{Draft, Taken};
 use pacsvault_model::{
     audit::Record,
     ids::{Extent, Uid},
-    policy::ALL,
+    policy::{ALL, Need},
     wire::v1::{self, AuditRequest},
 };
 use pacsvault_runtime::wall_now;
@@ -40,7 +40,9 @@ const TABLE_ROWS: usize = 5_000;
 /// Asks for all records, if the caller audits all tenants and has named none; else for those of the tenant.
 pub(super) async fn all_audited(context: &Context, client: &Client) -> Result<AuditRequest, Failure> {
     let grants = client.ask(v1::AccessRequest::default()).await?.grants;
-    let audits_all = grants.iter().any(|grant| grant.tenant == ALL && grant.roles.iter().any(|role| role == "auditor"));
+    let audits_all = grants
+        .iter()
+        .any(|grant| grant.tenant == ALL && grant.roles.iter().any(|role| Need::AUDIT.roles.contains(&role.as_str())));
     let extent =
         if audits_all && context.global.tenant.is_none() { String::new() } else { client.config().tenant.to_string() };
     Ok(AuditRequest { extent, ..AuditRequest::default() })
@@ -121,7 +123,7 @@ async fn show_records(context: &Context, args: Show) -> Result<(), Failure> {
 }
 
 /// All records about a study.
-async fn history(context: &Context, client: &Client, extent: String) -> Result<Vec<Value>, Failure> {
+pub async fn history(context: &Context, client: &Client, extent: String) -> Result<Vec<Value>, Failure> {
     let mut all = Vec::new();
     let note = |line: v1::AuditLine| {
         all.push(value(&record(&line.line)?, &line.reason));

@@ -3,10 +3,11 @@
 //! **Invariants.** What cannot be undone is only shown, unless `--yes` is given. What waits for a second person ends with `PV-APPROVAL`.
 
 mod access;
-mod audit;
+pub mod audit;
 pub mod keep;
 pub mod login;
 pub mod remove;
+mod reports;
 mod restore;
 mod share;
 mod syslog;
@@ -30,6 +31,7 @@ pub async fn run(context: &Context, command: Govern) -> Result<(), Failure> {
         Govern::Access(command) => access::access(context, command).await,
         Govern::Policy(command) => access::policy(context, command).await,
         Govern::Audit(command) => audit::run(context, command).await,
+        Govern::Reports(command) => reports::run(context, command).await,
         Govern::Custody { study } => audit::custody(context, study).await,
         Govern::AccessReport { patient } => audit::access_report(context, patient).await,
         Govern::Retain(command) => keep::retain(context, command).await,
@@ -46,7 +48,7 @@ pub async fn run(context: &Context, command: Govern) -> Result<(), Failure> {
 }
 
 /// Prints objects as JSON, or these fields of them as a table.
-fn show(out: Out, fields: &[&str], rows: impl IntoIterator<Item = Value>) {
+pub fn show(out: Out, fields: &[&str], rows: impl IntoIterator<Item = Value>) {
     fn cell(value: &Value) -> String {
         match value {
             Value::Null | Value::Bool(false) => String::new(),
@@ -70,12 +72,12 @@ fn show(out: Out, fields: &[&str], rows: impl IntoIterator<Item = Value>) {
 }
 
 /// Ends a command that has only shown what it would do.
-fn dry_run(out: Out) -> Result<(), Failure> {
+pub fn dry_run(out: Out) -> Result<(), Failure> {
     out.either(&json!({"done": false}), || "\nnothing was changed: add --yes if this is meant".to_owned());
     Ok(())
 }
 
-fn done(out: Out, words: impl ToString) -> Result<(), Failure> {
+pub fn done(out: Out, words: impl ToString) -> Result<(), Failure> {
     out.either(&json!({"done": true}), || words.to_string());
     Ok(())
 }

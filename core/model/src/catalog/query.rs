@@ -149,6 +149,21 @@ pub(super) fn read_instance(view: &dyn View, instance: InstanceId) -> Result<Opt
     open("replaced record", &bytes).map(Some)
 }
 
+/// All tenants in which something was ever stored, in order. One seek for each.
+///
+/// # Errors
+/// The state is unreadable.
+pub fn tenants(view: &dyn View) -> Result<Vec<Tenant>, Error> {
+    let ((mut from, to), mut all) = (keys::all_objects(), Vec::new());
+    while let Some((key, _)) = view.scan(&from, &to, 1)?.pop() {
+        let name = key[1..].split(|byte| *byte == 0).next().unwrap_or_default();
+        let tenant = crate::wire::text("tenant", &String::from_utf8_lossy(name))?;
+        from = keys::listed(&tenant, &Scope::Everything).1;
+        all.push(tenant);
+    }
+    Ok(all)
+}
+
 /// Lists what `scope` names in key order: newest live versions, or one row per study or bucket.
 ///
 /// `page_token` is empty or from the page before; `rows_max` is held to

@@ -11,6 +11,7 @@ mod commands;
 mod consensus;
 mod content;
 mod governance;
+mod media;
 mod members;
 mod requests;
 mod volumes;
@@ -133,6 +134,7 @@ pub fn all() -> Vec<&'static Code> {
         consensus::CODES,
         content::CODES,
         governance::CODES,
+        media::CODES,
         members::CODES,
         requests::CODES,
         volumes::CODES,

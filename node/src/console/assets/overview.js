@@ -1,6 +1,7 @@
 // The first page: is anything wrong, how close to loss is content, what is being done, and who is there. And the events.
 
 import { h } from "./dom.js";
+import { backedUp, wayBack } from "./way-back.js";
 import { count, groups, mark, nodeState, percent, size, span, tiers, time, volumeState } from "./words.js";
 
 export function overview([status, log]) {
@@ -9,6 +10,7 @@ export function overview([status, log]) {
     verdict(status),
     todo(status),
     h("div.columns", null, protection(status), work(status)),
+    wayBack(status),
     h("section", { "aria-labelledby": "sites" }, h("h2", { id: "sites" }, "Sites, nodes and volumes ", h("span.hint", null, "Choose one to see what its loss would mean")), sites(status, lossLinks)),
     h(
       "section",
@@ -44,6 +46,7 @@ function verdict(status) {
     `${nodes.length - away.length} of ${count(nodes.length, "node")} ${nodes.length === 1 ? "answers" : "answer"}`,
     status.leader && `${status.leader} leads`,
     stored > 0 && `${size(stored)} stored`,
+    stored > 0 && backedUp(status),
     versions.length > 0 && `version ${versions.join(" and ")}`,
   ];
   return h(

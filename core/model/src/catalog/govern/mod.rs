@@ -3,14 +3,15 @@
 //! **Invariants.** These rules hold for every origin, a node included. Roles are not checked here: tokens do not enter the log.
 //!
 //! [`log`] has the audit log, [`keep`] holds and retention, [`trash`] the two steps of deleting and erasure, [`approval`] the second
-//! person, [`access`] the policy and emergencies, [`past`] what was and the way back, [`share`] links for people outside, `rows` where it
-//! all is stored.
+//! person, [`access`] the policy and emergencies, [`past`] what was and the way back, [`report`] backups and drills, [`share`] links for
+//! people outside, `rows` where it all is stored.
 
 pub mod access;
 pub mod approval;
 pub mod keep;
 pub mod log;
 pub mod past;
+pub mod report;
 mod rows;
 pub mod share;
 pub mod trash;
@@ -73,6 +74,8 @@ pub enum Govern {
     Share(Box<share::Share>),
     /// Ends the share of this study with this id.
     Unshare(Extent, String),
+    /// How a backup, a verification, a drill or a medium has turned out.
+    Report(report::Report),
     /// Asks for a second person's approval.
     Request(Vec<Command>),
     /// Carries out the request with this digest.
@@ -89,7 +92,7 @@ impl Govern {
     /// The version of commands that has brought it.
     pub fn version(&self) -> u32 {
         match self {
-            Self::Revert(..) => HISTORY_VERSION,
+            Self::Revert(..) | Self::Report(_) => HISTORY_VERSION,
             Self::SetPolicy(policy) => policy.commands_version(),
             Self::Share(_) | Self::Unshare(..) => HISTORY_VERSION,
             Self::Request(commands) => commands.iter().map(Command::version).fold(GOVERNANCE_VERSION, u32::max),
@@ -197,6 +200,7 @@ impl Machine {
             Govern::Emergency(tenant, patient, reason) => self.emergency(overlay, at, tenant, patient, reason)?,
             Govern::Share(share) => self.share(overlay, at, share)?,
             Govern::Unshare(study, id) => self.unshare(overlay, at, study, id)?,
+            Govern::Report(report) => self.report(overlay, at, report)?,
             Govern::Request(commands) => self.request(overlay, at, commands)?,
             Govern::Approve(digest) => self.approve(overlay, at, *digest)?,
             Govern::Decline(digest) => self.decline(overlay, at, *digest)?,

@@ -41,6 +41,8 @@ pub(super) enum Table {
     Ripening = 11,
     /// Extent, instance that was replaced by another encoding: nothing.
     Replaced = 12,
+    /// Kind, 00, name: `ReportRecord`. Nothing: `BurstRecord` of the reports of backups' certificates.
+    Report = 20,
     /// Slot of 20 bits: `SessionRecord`.
     Session = 13,
     /// Extent, 00, number u64 of a record about it: its encrypted reason.

@@ -13,7 +13,7 @@ use super::past::precedence;
 use super::rows::{Table, extent, name, read, values, within};
 use super::{change_state, keep, state};
 use crate::catalog::machine::{At, Machine, Stop};
-use crate::catalog::query::{Scope, read_object, resolve};
+use crate::catalog::query::{read_object, resolve, tenants};
 use crate::catalog::{Error, Overlay, Rejection, SealedInstance, View, keys};
 use crate::documents::is_disposable;
 use crate::encryption::Encryption;
@@ -125,13 +125,7 @@ pub fn space_of(view: &dyn View, layout: &Layout, policy: &Policy, tenant: Tenan
 
 /// [`Space`] of each tenant that has ever stored.
 pub fn space(view: &dyn View, layout: &Layout, policy: &Policy) -> Result<Vec<Space>, Error> {
-    let ((mut from, to), mut all) = (keys::all_objects(), Vec::new());
-    while let Some((key, _)) = view.scan(&from, &to, 1)?.pop() {
-        let tenant = extent(&key[1..])?.tenant;
-        from = keys::listed(&tenant, &Scope::Everything).1;
-        all.push(space_of(view, layout, policy, tenant)?);
-    }
-    Ok(all)
+    tenants(view)?.into_iter().map(|tenant| space_of(view, layout, policy, tenant)).collect()
 }
 
 /// What a study or bucket has in the trash.

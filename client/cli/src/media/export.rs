@@ -1,0 +1,393 @@
+//! `export`: studies onto media.
+//!
+//! **Invariants.** Memory holds one study's records and one medium's lists. Every read names its medium in the audit log. A study begins
+//! on a new medium unless it is sure to fit on the present one, and each medium that has a part of it has its correction, too. Whatever
+//! is left out is named, and fails the command.
+
+use std::{
+    collections::BTreeSet,
+    fs,
+    path::{Path, PathBuf},
+    time::Instant,
+};
+
+use bytes::Bytes;
+use futures::{StreamExt, TryStreamExt, stream};
+use indicatif::ProgressBar;
+use pacsvault_client::{Client, correct::said};
+use pacsvault_coordinator::{
+    GetQuery,
+    repeat::{backoff, worth_repeating},
+};
+use pacsvault_media::{Error, FILES_MAX, Flaw, Item, Label, Medium, Writer, register};
+use pacsvault_model::{
+    catalog::{
+        SealedInstance,
+        command::Attribute,
+        govern::{HISTORY_VERSION, report::Kind},
+    },
+    documents::{CORRECTION, correction_of, is_disposable},
+    ids::{Collection, LogIndex, Uid},
+    policy::{ALL, Need},
+    wire::v1,
+};
+use pacsvault_ports::{
+    peer::{Fault, Freshness, Scope},
+    trail::{Actor, Trail, current_actor},
+};
+use pacsvault_runtime::wall_now;
+use pacsvault_security::Role;
+use serde_json::json;
+
+use super::{
+    check_whole, failure,
+    register::{enter, tell},
+};
+use crate::{
+    Context,
+    args::media::Export,
+    failure::{Exit, Failure},
+    inspect::everything,
+    output::{remark, shown, size_text, time_text},
+};
+
+const PATIENT_ID: u32 = 0x0010_0020;
+const STUDY_DATE: u32 = 0x0008_0020;
+/// Objects up to this size are read ahead, so many at once: 32 MiB.
+const AHEAD_BYTES_MAX: u64 = 4 << 20;
+const AT_ONCE: usize = 8;
+/// Reads of one object before the export is given up.
+const ATTEMPTS_MAX: u32 = 4;
+
+struct Run<'a> {
+    context: &'a Context,
+    client: &'a Client,
+    args: &'a Export,
+    /// Of the only medium, or before the number of each.
+    name: String,
+    bar: ProgressBar,
+    /// The medium that is being written, its folder, and since when.
+    present: Option<(Writer, PathBuf, Instant)>,
+    /// Reads must know of this entry of the log.
+    listed_at: LogIndex,
+    finished: u64,
+    left_out: u64,
+}
+
+pub(super) async fn run(context: &Context, args: Export) -> Result<(), Failure> {
+    let client = context.connect()?;
+    check_may_register(&client, &args).await?;
+    let name = name(&client, &args).await?;
+    let (bar, listed_at) = (context.out.bytes_bar(0), LogIndex(0));
+    let mut run =
+        Run { context, client: &client, args: &args, name, bar, present: None, listed_at, finished: 0, left_out: 0 };
+    let done = run.all().await;
+    run.bar.finish_and_clear();
+    // A read leaves nothing in doubt.
+    done.map_err(|failure| Failure { exit: Exit::Failed, ..failure })?;
+    if run.finished > 0 && !context.out.json {
+        remark("note: media are not encrypted: whoever has one can read it");
+    }
+    match (run.left_out, run.finished) {
+        (0, 0) => Err(Failure::failed("PV-NOT-FOUND", "nothing matches, so no medium was written")),
+        (0, _) => Ok(()),
+        (count, _) => Err(Failure::failed("PV-EXPORT-INCOMPLETE", format!("studies that were left out: {count}"))),
+    }
+}
+
+/// Refuses, before anything is written, an export that could not be registered as it was asked for.
+async fn check_may_register(client: &Client, args: &Export) -> Result<(), Failure> {
+    if client.layout().await?.format < HISTORY_VERSION {
+        return Err(Failure::failed("PV-UPGRADE-PENDING", "the register of media needs this release on every node"));
+    }
+    if args.due.due_days == Some(0) && client.credentials().identity().role == Role::Backup {
+        return Err(
+            Failure::usage("a backup's certificate cannot say that a medium is never due").hint("use an operator's")
+        );
+    }
+    let may_report = |grant: &v1::Grant| {
+        grant.tenant == ALL && grant.roles.iter().any(|role| Need::REPORT.roles.contains(&role.as_str()))
+    };
+    if !client.ask(v1::AccessRequest::default()).await?.grants.iter().any(may_report) {
+        let text =
+            "an export is entered in the register, which needs the role operator or backup for the whole cluster";
+        return Err(Failure::failed("PV-DENIED", text).hint("use such a certificate: --cert and --key"));
+    }
+    Ok(())
+}
+
+/// A name that the register does not know.
+async fn name(client: &Client, args: &Export) -> Result<String, Failure> {
+    let today = time_text(wall_now().0)[..10].to_owned();
+    let name = args.name.clone().unwrap_or_else(|| format!("{today}-{:06}", client.env().random() % 1_000_000));
+    let is_taken = |other: &str| {
+        let numbered = other.rsplit_once('-').filter(|(_, number)| number.len() >= 3 && number.parse::<u64>().is_ok());
+        other == name || (args.split.is_some() && numbered.is_some_and(|(first, _)| first == name))
+    };
+    if register::media(&client.overview().await?.reports).any(|(_, last)| is_taken(&last.name)) {
+        return Err(Failure::usage(format!("the register has a medium {name} already")).hint("give another --name"));
+    }
+    Ok(name)
+}
+
+impl Run<'_> {
+    async fn all(&mut self) -> Result<(), Failure> {
+        if self.args.all {
+            self.tenant(Scope::Studies).await?;
+            self.tenant(Scope::Buckets).await?;
+        }
+        for study in self.chosen().await? {
+            self.study(study).await?;
+        }
+        self.close().await
+    }
+
+    async fn chosen(&self) -> Result<BTreeSet<Uid>, Failure> {
+        let keys = [(PATIENT_ID, &self.args.patient), (STUDY_DATE, &self.args.date)].into_iter();
+        let keys = Vec::from_iter(keys.filter_map(|(tag, value)| Some(Attribute { tag, value: value.clone()? })));
+        if keys.is_empty() {
+            return Ok(self.args.study.iter().cloned().collect());
+        }
+        Ok(self.client.studies_with(keys).await?)
+    }
+
+    /// All studies, or all buckets, a page at a time.
+    async fn tenant(&mut self, scope: Scope) -> Result<(), Failure> {
+        let mut token = Vec::new();
+        loop {
+            let page = self.client.list(scope.clone(), token).await?;
+            self.bar.inc_length(page.collections.iter().map(|row| row.size_bytes).sum());
+            for row in page.collections {
+                match row.collection {
+                    Collection::Study(study) => self.study(study).await?,
+                    Collection::Bucket(bucket) => self.bucket(Scope::Bucket { bucket, prefix: String::new() }).await?,
+                }
+            }
+            token = page.next_page_token;
+            if token.is_empty() {
+                return Ok(());
+            }
+        }
+    }
+
+    async fn bucket(&mut self, scope: Scope) -> Result<(), Failure> {
+        let mut token = Vec::new();
+        loop {
+            let page = self.client.list(scope.clone(), token).await?;
+            let items = self.items(page.instances, &[]).await?;
+            self.place(None, &items).await?;
+            token = page.next_page_token;
+            if token.is_empty() {
+                return Ok(());
+            }
+        }
+    }
+
+    async fn study(&mut self, study: Uid) -> Result<(), Failure> {
+        let found = everything(self.client, &Scope::Study(study.clone())).await?.instances;
+        let key = correction_of(&self.client.config().tenant, &study);
+        let correction = found.iter().find(|sealed| sealed.key() == key && sealed.seal.media_type == CORRECTION);
+        let correction = correction.map(said).unwrap_or_default();
+        let mut items = self.items(found, &correction).await?;
+        if let Some(why) = self.objection(&items) {
+            self.left_out += 1;
+            self.bar.suspend(|| match self.context.out.json {
+                true => self.context.out.value(&json!({"study": study.as_str(), "left_out": why})),
+                false => remark(format!("left out {study}: {why}")),
+            });
+            return Ok(());
+        }
+        if !self.args.all {
+            self.bar.inc_length(items.iter().map(|item| item.size_bytes).sum());
+        }
+        if self.present.as_ref().is_some_and(|(writer, ..)| writer.fitting(&items) < items.len()) {
+            self.close().await?;
+        }
+        let at = items.iter().position(|item| item.key == key).filter(|_| items.len() > 1);
+        let lead = at.map(|at| items.remove(at));
+        self.place(lead.as_ref(), &items).await
+    }
+
+    /// Why a study must not go out.
+    fn objection(&self, items: &[Item]) -> Option<&'static str> {
+        let is_anothers = |item: &Item| {
+            let right = item.corrected().into_iter().find(|right| right.tag == PATIENT_ID);
+            let id = right.map_or_else(|| item.said(PATIENT_ID).to_owned(), |right| right.value);
+            item.key.is_instance() && self.args.patient.as_ref().is_some_and(|patient| patient.trim() != id)
+        };
+        if items.is_empty() && !self.args.all {
+            Some("nothing is stored in it")
+        } else if items.iter().any(is_anothers) {
+            Some("it has images of another patient, too; --study exports it all the same")
+        } else if !self.args.as_received && items.iter().any(|item| !item.corrected().is_empty()) {
+            Some("it was corrected, and its files still say what was wrong; --as-received exports it with a notice")
+        } else {
+            None
+        }
+    }
+
+    /// What goes onto media of these records, each with its receipt.
+    async fn items(&mut self, mut found: Vec<SealedInstance>, correction: &[Attribute]) -> Result<Vec<Item>, Fault> {
+        found.retain(|sealed| !is_disposable(&sealed.seal.media_type));
+        self.listed_at = found.iter().map(|sealed| sealed.index).fold(self.listed_at, LogIndex::max);
+        let item = async |sealed: SealedInstance| {
+            let (said, receipt) = self.client.receipt(&sealed).await?;
+            Ok(Item {
+                key: said.key,
+                version: said.version,
+                time: sealed.time,
+                size_bytes: said.size_bytes,
+                digest: said.digest,
+                receipt,
+                attributes: sealed.attributes().to_vec(),
+                correction: correction.to_vec(),
+                media_type: sealed.seal.media_type,
+            })
+        };
+        stream::iter(found).map(&item).buffered(AT_ONCE).try_collect().await
+    }
+
+    /// Writes `items` onto as many media as it takes, and `lead` before them on each.
+    async fn place(&mut self, lead: Option<&Item>, mut items: &[Item]) -> Result<(), Failure> {
+        while let Some(first) = items.first() {
+            let (mut writer, dir, began) = match self.present.take() {
+                Some(present) => present,
+                None => self.open().await?,
+            };
+            if writer.fitting(lead.into_iter().chain([first])) > lead.iter().len() {
+                self.copy(&mut writer, &dir, lead.map(std::slice::from_ref).unwrap_or_default()).await?;
+                while let count @ 1.. = writer.fitting(items) {
+                    self.copy(&mut writer, &dir, &items[..count]).await?;
+                    items = &items[count..];
+                }
+            } else if writer.is_empty() {
+                let text = format!(
+                    "a file of {} in {} fits on no medium",
+                    size_text(first.size_bytes),
+                    first.key.collection()
+                );
+                return Err(Failure::failed("PV-EXPORT-INCOMPLETE", text).hint("give a larger --split"));
+            }
+            self.present = Some((writer, dir, began));
+            if !items.is_empty() {
+                self.close().await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn open(&self) -> Result<(Writer, PathBuf, Instant), Failure> {
+        if register::media(&self.client.overview().await?.reports).count() >= Kind::Medium.names_max() {
+            let failure = Failure::failed("PV-EXPORT-INCOMPLETE", "the register has no room for a further medium");
+            return Err(
+                failure.hint("`pacsvault media retire NAME --yes` forgets one that was given away or destroyed")
+            );
+        }
+        let (mut name, mut dir) = (self.name.clone(), self.args.to.clone());
+        if self.args.split.is_some() {
+            if !dir.is_dir() {
+                let made = fs::create_dir(&dir).and_then(|()| pacsvault_files::sync_folder_of(&dir));
+                made.map_err(|error| Failure::file("make", &dir, &error))?;
+            }
+            name = format!("{name}-{:03}", self.finished + 1);
+            dir.push(&name);
+        } else if self.finished > 0 {
+            let text = format!("{} has only the first part: a medium holds at most {FILES_MAX} files", shown(&dir));
+            return Err(Failure::failed("PV-EXPORT-INCOMPLETE", text).hint("--split makes as many media as it takes"));
+        }
+        let (credentials, tenant) = (self.client.credentials(), self.client.config().tenant.clone());
+        self.bar.set_message(format!("writing {name}"));
+        let label = Label { name, cluster: credentials.cluster(), tenant, time: wall_now() };
+        let writer = Writer::begin(&dir, label, credentials.ca_pem(), self.args.split.unwrap_or(u64::MAX));
+        Ok((writer.map_err(|error| failure(&dir, &error))?, dir, Instant::now()))
+    }
+
+    async fn copy(&self, writer: &mut Writer, dir: &Path, items: &[Item]) -> Result<(), Failure> {
+        let (name, failed) = (writer.label().name.clone(), |error: Error| failure(dir, &error));
+        let ahead = async |item: &Item| {
+            let mut pieces = Vec::new();
+            if item.size_bytes <= AHEAD_BYTES_MAX {
+                let keep = |piece| {
+                    pieces.push(piece);
+                    Ok(())
+                };
+                self.read(item, &name, keep).await?;
+            }
+            Ok::<_, Failure>(pieces)
+        };
+        let mut read = stream::iter(items).map(&ahead).buffered(AT_ONCE).zip(stream::iter(items));
+        while let Some((pieces, item)) = read.next().await {
+            let mut adding = writer.add(item).map_err(failed)?;
+            let mut write = |piece: Bytes| {
+                self.bar.inc(piece.len() as u64);
+                adding.write(&piece).map_err(failed)
+            };
+            pieces?.into_iter().try_for_each(&mut write)?;
+            if item.size_bytes > AHEAD_BYTES_MAX {
+                self.read(item, &name, write).await?;
+            }
+            adding.finish().map_err(failed)?;
+        }
+        Ok(())
+    }
+
+    /// Passes the content of `item` to `each`, as an export to the medium `name`. Goes on at the same byte when the cluster has faltered.
+    async fn read(
+        &self,
+        item: &Item,
+        name: &str,
+        mut each: impl FnMut(Bytes) -> Result<(), Failure>,
+    ) -> Result<(), Failure> {
+        let (version, freshness) = (Some(item.version), Freshness::AtLeast(self.listed_at));
+        let (mut query, mut attempt) = (GetQuery { version, freshness, ..GetQuery::whole(item.key.clone()) }, 1);
+        loop {
+            let actor = Actor {
+                recipient: format!("medium/{name}"),
+                ..current_actor().as_deref().cloned().unwrap_or_default()
+            };
+            let reading = Trail::current().acting(Some(actor)).follow(async {
+                let mut reading = self.client.get(query.clone()).await?;
+                while let Some(piece) = reading.try_next().await? {
+                    query.offset_bytes += piece.len() as u64;
+                    if let Err(failure) = each(piece) {
+                        return Ok(Err(failure));
+                    }
+                }
+                Ok::<_, Fault>(Ok(()))
+            });
+            match reading.await {
+                Ok(written) => return written,
+                Err(fault) if worth_repeating(fault.class) && attempt < ATTEMPTS_MAX => {}
+                Err(fault) => return Err(fault.into()),
+            }
+            self.client.env().sleep(backoff(attempt, self.client.env().random())).await;
+            attempt += 1;
+        }
+    }
+
+    /// Finishes the present medium, reads it back and registers it.
+    async fn close(&mut self) -> Result<(), Failure> {
+        let Some((writer, dir, began)) = self.present.take() else { return Ok(()) };
+        let fingerprint = writer.finish().map_err(|error| failure(&dir, &error))?;
+        let read_back = || {
+            let medium = Medium::open(&dir)?;
+            if medium.fingerprint() != fingerprint {
+                return Err(Flaw::Digest.at("the tag manifest"));
+            }
+            check_whole(self.context, &medium, &[self.client.credentials().ca_pem().to_owned()]).map(|()| medium)
+        };
+        let medium = self.bar.suspend(read_back).map_err(|error| {
+            let hint = match Writer::withdraw(&dir) {
+                Ok(()) => "it did not read back as it was written, so its bagit.txt was removed: try another drive",
+                Err(_) => "it did not read back as it was written: do not use it, and try another drive",
+            };
+            failure(&dir, &error).hint(hint)
+        })?;
+        let due = enter(self.client, &medium, (self.args.due, None), began).await.map_err(|failure| {
+            failure.hint(format!("the medium is whole: `pacsvault media verify {} --register` enters it", shown(&dir)))
+        })?;
+        self.finished += 1;
+        self.bar.suspend(|| tell(self.context, &medium, due, &[]));
+        Ok(())
+    }
+}

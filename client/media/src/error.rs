@@ -1,0 +1,110 @@
+//! Why a medium is not written, or not believed.
+
+use std::io;
+
+/// Characters of a path that are shown.
+const SHOWN_MAX: usize = 100;
+
+/// What went wrong with a medium. Paths are those within it, with all but plain ASCII escaped.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum Error {
+    /// No `bagit.txt`: somebody else's disc, or an export that was cut off.
+    #[error("this is no whole medium: it has no bagit.txt")]
+    NoBag,
+    /// Damaged or tampered with. Believe nothing of that file.
+    #[error("{path} {flaw}")]
+    Refused {
+        /// Where.
+        path: String,
+        /// What.
+        flaw: Flaw,
+    },
+    /// The drive refused. Try another drive, then another copy.
+    #[error("cannot read {path}: {error}")]
+    Read {
+        /// Where.
+        path: String,
+        /// What the system said.
+        error: io::Error,
+    },
+    /// The drive refused, or is full.
+    #[error("cannot write {path}: {error}")]
+    Write {
+        /// Where.
+        path: String,
+        /// What the system said.
+        error: io::Error,
+    },
+    /// The folder for a new medium holds something. Nothing was touched.
+    #[error("the folder is not empty")]
+    NotEmpty,
+    /// More was added than [`crate::Writer::fitting`] allows.
+    #[error("the medium is full")]
+    Full,
+}
+
+/// What is wrong with a file of a medium.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum Flaw {
+    /// Absolute, leading upwards, encoded, or of other characters than exports use.
+    #[error("is no plain path within the medium")]
+    Path,
+    /// A link of either kind, a device, a pipe or a socket.
+    #[error("is a link, a device or a pipe")]
+    Special,
+    /// No list names it, or it is no part of a medium.
+    #[error("does not belong on the medium")]
+    Unlisted,
+    /// A list names it.
+    #[error("is missing")]
+    Missing,
+    /// Also in another case of letters.
+    #[error("is listed twice")]
+    Twice,
+    /// A file, a line or a count.
+    #[error("is beyond the limits of a medium")]
+    TooLarge,
+    /// Not of the form that exports write.
+    #[error("is not as an export writes it")]
+    Malformed,
+    /// Not as long as a list says.
+    #[error("has another size than the medium says")]
+    Size,
+    /// Other bytes than a list says.
+    #[error("does not have the digest that the medium says")]
+    Digest,
+    /// Forged, of another cluster, or of other content.
+    #[error("is not proven by its receipt and the trusted CA")]
+    Receipt,
+    /// The DICOM header and the list of contents disagree.
+    #[error("is not the image that the medium says")]
+    OtherImage,
+    /// Whole in itself, but not what was exported under its name.
+    #[error("is not the one that the register knows")]
+    Rewritten,
+}
+
+impl Flaw {
+    /// The error of a file with this flaw.
+    pub fn at(self, path: &str) -> Error {
+        Error::Refused { path: shown(path), flaw: self }
+    }
+}
+
+impl Error {
+    /// For `map_err`. An error of ours that passed through a reader comes out as it went in.
+    pub(crate) fn reading(path: &str) -> impl Fn(io::Error) -> Self {
+        move |error| error.downcast().unwrap_or_else(|error| Self::Read { path: shown(path), error })
+    }
+
+    /// The same for writing.
+    pub(crate) fn writing(path: &str) -> impl Fn(io::Error) -> Self {
+        move |error| error.downcast().unwrap_or_else(|error| Self::Write { path: shown(path), error })
+    }
+}
+
+fn shown(path: &str) -> String {
+    path.chars().take(SHOWN_MAX).flat_map(char::escape_default).collect()
+}

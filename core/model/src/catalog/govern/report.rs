@@ -1,0 +1,284 @@
+//! Reports of backups, verifications, drills and offline media: the last one of each name, and when the next is due.
+//!
+//! **Invariants.**
+//! - Only a good report moves the time of the last good one, and the date on which the next is due.
+//! - A backup's certificate forgets no name, puts no date further off than [`Kind::interval_ms_max`], and makes at most
+//!   [`REPORTS_PER_HOUR_MAX`] records an hour. Names are bounded for everybody, and the last quarter of them is not for it.
+//! - It changes no medium's fingerprint, and ends no failure that an operator has found: then its reports go to the audit log alone.
+
+use std::cmp::Reverse;
+
+use super::log::Event;
+use super::rows::{Table, read, values, within};
+use super::{access, trash};
+use crate::catalog::machine::{At, Machine, Stop};
+use crate::catalog::{Error, Overlay, Rejection, View};
+use crate::ids::WallMillis;
+use crate::layout::Layout;
+use crate::origin::Principal;
+use crate::policy::{BACKUP, check_label, kind_of};
+use crate::wire::{Invalid, Parsed, frame, v1};
+
+/// Longest detail of a report.
+pub const DETAIL_BYTES_MAX: usize = 300;
+/// Of all backups' certificates together: some 7 MB of audit log a day at worst.
+pub const REPORTS_PER_HOUR_MAX: u64 = 1_000;
+const HOUR_MILLIS: u64 = 3_600_000;
+const DAY_MILLIS: u64 = 24 * HOUR_MILLIS;
+/// So long after the first backup of a repository its first drill is due: a month's schedule has come round.
+const FIRST_DRILL_MILLIS: u64 = 35 * DAY_MILLIS;
+/// Tenants whose window is told: they are labels of metrics.
+const WINDOWS_MAX: usize = 100;
+
+/// What a report is about.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Kind {
+    /// A snapshot was written into a repository.
+    Backup,
+    /// A repository was checked.
+    Verify,
+    /// Studies were restored from it, and opened.
+    Drill,
+    /// An offline medium was written or read back.
+    Medium,
+}
+
+impl Kind {
+    /// All kinds.
+    pub const ALL: [Self; 4] = [Self::Backup, Self::Verify, Self::Drill, Self::Medium];
+    /// Those whose names are of repositories.
+    pub const OF_REPOSITORIES: [Self; 3] = [Self::Backup, Self::Verify, Self::Drill];
+
+    /// Its word in reports.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Backup => "backup",
+            Self::Verify => "verify",
+            Self::Drill => "drill",
+            Self::Medium => "medium",
+        }
+    }
+
+    /// The longest silence that a backup's certificate can announce.
+    pub fn interval_ms_max(self) -> u64 {
+        match self {
+            Self::Backup => 35 * DAY_MILLIS,
+            Self::Verify | Self::Drill => 400 * DAY_MILLIS,
+            Self::Medium => 5 * 366 * DAY_MILLIS,
+        }
+    }
+
+    /// Names of repositories are labels of metrics. All media together fit into 2 MB of one answer.
+    pub fn names_max(self) -> usize {
+        if self == Self::Medium { 4_000 } else { 16 }
+    }
+
+    /// The row of `name`. All rows of this kind begin as that of the empty name.
+    fn row(self, name: &str) -> Vec<u8> {
+        Table::Report.key(&[self.as_str().as_bytes(), &[0], name.as_bytes()])
+    }
+}
+
+/// A [`v1::Report`] that was checked.
+#[derive(Debug, Clone, PartialEq)]
+pub struct Report {
+    kind: Kind,
+    message: v1::Report,
+}
+
+impl Report {
+    /// What it says.
+    pub fn message(&self) -> &v1::Report {
+        &self.message
+    }
+}
+
+impl TryFrom<v1::Report> for Report {
+    type Error = Invalid;
+    fn try_from(message: v1::Report) -> Parsed<Self> {
+        let kind = Kind::ALL.into_iter().find(|kind| kind.as_str() == message.kind);
+        let kind = kind.ok_or_else(|| Invalid::new("kind", "must be backup, verify, drill or medium"))?;
+        check_label("name", &message.name)?;
+        if message.detail.len() > DETAIL_BYTES_MAX || message.detail.contains(char::is_control) {
+            return Err(Invalid::new("detail", format!("must be one line of at most {DETAIL_BYTES_MAX} bytes")));
+        }
+        Ok(Self { kind, message })
+    }
+}
+
+/// How a name stands. Metrics tell the numbers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[repr(u8)]
+pub enum State {
+    /// The last report was good, and the next is not due yet.
+    Good = 1,
+    /// A report should have come.
+    Overdue = 2,
+    /// The last report was not good.
+    Failed = 3,
+    /// No report has come, and none is due yet.
+    Awaited = 4,
+}
+
+impl State {
+    /// How `record` stands `now`.
+    pub fn of(record: &v1::ReportRecord, now: WallMillis) -> Self {
+        if record.at_millis > 0 && !record.last.as_ref().is_some_and(|last| last.ok) {
+            Self::Failed
+        } else if (1..now.0).contains(&record.due_millis) {
+            Self::Overdue
+        } else if record.at_millis == 0 {
+            Self::Awaited
+        } else {
+            Self::Good
+        }
+    }
+
+    /// The word shown.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Good => "good",
+            Self::Overdue => "overdue",
+            Self::Failed => "failed",
+            Self::Awaited => "awaited",
+        }
+    }
+}
+
+/// The records of these kinds, each kind by name.
+pub fn records(view: &dyn View, kinds: &[Kind]) -> Result<Vec<v1::ReportRecord>, Error> {
+    let mut all = Vec::new();
+    for kind in kinds {
+        all.extend(values::<v1::ReportRecord>(view, kind.row(""), usize::MAX)?);
+    }
+    Ok(all)
+}
+
+/// The records of repositories. One that has had no drill gets a record that says when the first is due.
+pub fn runs(view: &dyn View) -> Result<Vec<v1::ReportRecord>, Error> {
+    let mut all = records(view, &Kind::OF_REPOSITORIES)?;
+    for backup in records(view, &[Kind::Backup])? {
+        let name = backup.last.unwrap_or_default().name;
+        if view.get(&Kind::Drill.row(&name))?.is_none() {
+            all.push(v1::ReportRecord {
+                last: Some(v1::Report { kind: Kind::Drill.as_str().to_owned(), name, ..v1::Report::default() }),
+                due_millis: backup.first_millis.saturating_add(FIRST_DRILL_MILLIS),
+                ..v1::ReportRecord::default()
+            });
+        }
+    }
+    Ok(all)
+}
+
+/// Repositories, media and the windows of the trash at a glance.
+pub fn protection(view: &dyn View, layout: &Layout, now: WallMillis) -> Result<v1::ProtectionReply, Error> {
+    let window = |trash::Space { tenant, window_s, bytes, bytes_max }| v1::TrashWindow {
+        tenant: tenant.to_string(),
+        window_s,
+        bytes,
+        bytes_max,
+    };
+    let mut windows = Vec::from_iter(trash::space(view, layout, &access::policy(view)?)?.into_iter().map(window));
+    windows.sort_by_key(|window| Reverse((is_filling(window), window.bytes)));
+    windows.truncate(WINDOWS_MAX);
+    Ok(v1::ProtectionReply { now_millis: now.0, reports: runs(view)?, media: Some(media(view, now)?), windows })
+}
+
+/// Whether a trash has reached four fifths of its bound.
+pub fn is_filling(window: &v1::TrashWindow) -> bool {
+    window.bytes_max > 0 && window.bytes >= window.bytes_max - window.bytes_max / 5
+}
+
+/// The register of media, summed up.
+fn media(view: &dyn View, now: WallMillis) -> Result<v1::MediaSums, Error> {
+    let all = records(view, &[Kind::Medium])?;
+    let those = |state| all.iter().filter(move |record| State::of(record, now) == state);
+    Ok(v1::MediaSums {
+        count: all.len() as u64,
+        failed: those(State::Failed).count() as u64,
+        overdue: those(State::Overdue).count() as u64,
+        next_due_millis: those(State::Good).map(|record| record.due_millis).filter(|due| *due > 0).min().unwrap_or(0),
+    })
+}
+
+/// When the next good report is due after this good one. A run by hand does not end a schedule.
+fn next_due(report: &Report, known: &v1::ReportRecord, at: At<'_>) -> u64 {
+    let is_kept = known.due_millis > 0 && (report.kind != Kind::Medium || is_job(at));
+    let due = match report.message.due_millis {
+        0 if is_kept => at.time.0.saturating_add(known.due_millis.saturating_sub(known.good_millis)),
+        due => due,
+    };
+    let latest = at.time.0.saturating_add(report.kind.interval_ms_max());
+    if is_job(at) && !(1..latest).contains(&due) { latest } else { due }
+}
+
+fn is_job(at: At<'_>) -> bool {
+    matches!(at.origin.principal, Principal::Backup(_))
+}
+
+/// Whether it is a failure that somebody other than a job has found.
+fn is_failure_of_others(record: &v1::ReportRecord) -> bool {
+    record.last.as_ref().is_some_and(|last| !last.ok) && kind_of(&record.by) != BACKUP
+}
+
+/// Refuses a job's report that gives a known medium another fingerprint: the first word of its detail.
+fn check_same_medium(report: &Report, known: Option<&v1::ReportRecord>) -> Result<(), Rejection> {
+    let last = known.and_then(|record| record.last.as_ref()).filter(|_| report.kind == Kind::Medium);
+    if last.is_some_and(|last| last.detail.split(' ').next() != report.message.detail.split(' ').next()) {
+        let name = &report.message.name;
+        return Err(Rejection::NotAllowed(format!(
+            "another medium is registered as {name}: an operator must retire it first"
+        )));
+    }
+    Ok(())
+}
+
+/// Counts a report of a backup's certificate, or refuses it.
+fn count(overlay: &mut Overlay<'_>, now: WallMillis) -> Result<(), Stop> {
+    let (key, hour) = (Table::Report.key(&[]), now.0 / HOUR_MILLIS);
+    let count = read::<v1::BurstRecord>(overlay, &key)?.filter(|it| it.hour == hour).map_or(0, |it| it.count) + 1;
+    if count > REPORTS_PER_HOUR_MAX {
+        let text = format!("backups have made {REPORTS_PER_HOUR_MAX} reports in this hour: more wait for the next");
+        return Err(Rejection::NotAllowed(text).into());
+    }
+    overlay.put(key, frame(&v1::BurstRecord { hour, count, ..v1::BurstRecord::default() }));
+    Ok(())
+}
+
+impl Machine {
+    pub(super) fn report(&mut self, overlay: &mut Overlay<'_>, at: At<'_>, report: &Report) -> Result<(), Stop> {
+        let v1::Report { kind, name, ok, objects, bytes, took_ms, .. } = &report.message;
+        let (key, now) = (report.kind.row(name), at.time);
+        let known: Option<v1::ReportRecord> = read(overlay, &key)?;
+        if report.message.retired {
+            if is_job(at) {
+                return Err(Rejection::NotAllowed("only an operator retires a name".to_owned()).into());
+            }
+            known.ok_or_else(|| Rejection::NotFound(format!("a report of {kind} {name}")))?;
+            overlay.delete(key);
+            self.append(overlay, at, Event::new("retire", None, format!("{kind} {name}")));
+            return Ok(());
+        }
+        let names_max = if is_job(at) { report.kind.names_max() / 4 * 3 } else { report.kind.names_max() };
+        if known.is_none() && within(overlay, report.kind.row(""), names_max)?.len() == names_max {
+            let text = format!("{names_max} names of the kind {kind} are known: an operator must retire one first");
+            return Err(Rejection::NotAllowed(text).into());
+        }
+        if is_job(at) {
+            check_same_medium(report, known.as_ref())?;
+            count(overlay, now)?;
+        }
+        let mut record = known.unwrap_or(v1::ReportRecord { first_millis: now.0, ..v1::ReportRecord::default() });
+        if !(is_job(at) && is_failure_of_others(&record)) {
+            if *ok {
+                (record.due_millis, record.good_millis) = (next_due(report, &record, at), now.0);
+            }
+            (record.last, record.at_millis, record.by) = (Some(report.message.clone()), now.0, at.origin.proven());
+            overlay.put(key, frame(&record));
+        }
+        let outcome = if *ok { State::Good } else { State::Failed }.as_str();
+        let detail = format!("{kind} {name} {outcome}: {objects} objects, {bytes} bytes, {took_ms} ms");
+        self.append(overlay, at, Event::new("report", None, detail));
+        Ok(())
+    }
+}
