@@ -12,8 +12,8 @@ const FILES: [&str; 5] = [
     "pacsvault/v1/internal.proto",
     "pacsvault/v1/records.proto",
 ];
-/// Messages that people edit as TOML.
-const EDITED: [&str; 5] = ["Policy", "Oidc", "Grant", "TenantPolicy", "RetentionRule"];
+/// Messages that people edit as TOML, or read in a backup.
+const EDITED: [&str; 7] = ["Policy", "Oidc", "Grant", "TenantPolicy", "RetentionRule", "Report", "ReportRecord"];
 /// Their fields that came after version 3 of commands.
 const LATER: &[&str] = &["TenantPolicy.trash_bytes_max"];
 

@@ -81,6 +81,7 @@ const CRATES: &[Crate] = &[
             "dicom",
         ],
     },
+    Crate { dir: "client/backup", name: "backup", may_use: &["model", "ports", "files", "coordinator", "client"] },
     Crate { dir: "client/media", name: "media", may_use: &["model", "ports", "files", "dicom", "client"] },
     Crate {
         dir: "client/cli",
@@ -97,6 +98,7 @@ const CRATES: &[Crate] = &[
             "transport",
             "dicom",
             "client",
+            "backup",
             "media",
         ],
     },
@@ -172,6 +174,7 @@ const OWNED: &[(&str, &[&str])] = &[
     ("rusqlite", &["search"]),
     ("openraft", &["consensus", "chaos"]),
     ("tonic", &["transport", "proto"]),
+    ("rustic_core", &["backup"]),
     ("rcgen", &["security"]),
 ];
 

@@ -57,6 +57,10 @@ pub const DCMTK: Tool = Tool("storescu", &["dcmtk"]);
 pub const ORTHANC: Tool = Tool("Orthanc", &["orthanc"]);
 /// Receives the audit log.
 pub const RSYSLOG: Tool = Tool("rsyslogd", &["rsyslog", "rsyslog-gnutls"]);
+/// Reads backups without us.
+pub const RESTIC: Tool = Tool("restic", &["restic"]);
+/// Keeps a backup behind SFTP.
+pub const OPENSSH: Tool = Tool("sshd", &["openssh-server", "openssh-client"]);
 /// A browser.
 pub const CHROMIUM: Tool = Tool("chromium", &["chromium", "fonts-dejavu-core"]);
 

@@ -43,6 +43,8 @@ pub fn run(options: &TestOptions) -> anyhow::Result<()> {
     setup::DCMTK.provide();
     setup::ORTHANC.provide();
     setup::RSYSLOG.provide();
+    setup::RESTIC.provide();
+    setup::OPENSSH.provide();
     let seed = options.seed.unwrap_or_else(|| if options.full { seed_of_now() } else { seed_of_commit() });
     eprintln!("property tests draw from seed {seed}; to repeat: cargo xtask test --seed {seed}");
     let mut environment = environment();

@@ -1,5 +1,6 @@
 //! Arguments: what can be asked, and help that teaches it.
 
+pub mod backup;
 mod content;
 pub mod govern;
 mod healing;
@@ -18,7 +19,7 @@ use clap_complete::Shell;
 pub use self::{
     content::{AsOf, Correct, Find, Get, Head, Ls, Merge, Put, Receipt, Rm, Rows, Verify},
     healing::{Drain, Profile, Remove, Repair, Scrub, ScrubCommand, Status, Target, Undrain, WhatIf},
-    keys::{Key, Provider},
+    keys::{Key, KeyBackup, Provider},
     measure::{Bench, Load, Probe, Sample},
     members::{Cluster, EvictionWebhook, Pki, Plan},
     values::{Range, SiteNodes},
@@ -209,6 +210,14 @@ pub enum Command {
     /// List profiles, or give a study another one
     #[command(subcommand)]
     Profile(Profile),
+    /// Back the vault up into a restic repository, check that, and bring files back
+    #[command(subcommand)]
+    Backup(backup::Backup),
+    /// Try the way back: restore three studies from a backup and from media, and have another program open them
+    #[command(
+        after_help = "Examples:\n  pacsvault drill --every 7d\n  pacsvault drill --medium /mnt/disk --scratch /var/tmp\n\nThe oldest, the largest and a random study go into a private folder, which is removed afterwards.\nTheir digests are compared with the vault's, and DCMTK's dcmdump or pydicom opens every image.\nThe outcome is written into the cluster's log, for media under the name `media`. Exit code 1 if any fails."
+    )]
+    Drill(backup::Drill),
     /// Write a synthetic study to try things with
     #[command(
         after_help = "Examples:\n  pacsvault sample ./study --slices 100 --frames 64 --seed 7\n  pacsvault put ./study"

@@ -22,6 +22,7 @@ use serde_json::json;
 use super::{
     Context,
     args::{Key, Provider as Guard},
+    bundle,
     failure::Failure,
     output::{counted, is_incomplete, remark, shown, table, time_text},
 };
@@ -31,21 +32,25 @@ const HAND_OUT: &str = "give every node and gateway this keyring.toml: they noti
 
 /// Runs one of them.
 pub async fn run(context: &Context, command: Key) -> Result<(), Failure> {
-    let path = context.settings()?.keyring().ok_or_else(|| {
-        let text = "no keyring is known: give --keyring FILE, such as pki/keyring.toml";
-        Failure::usage(text).hint("`pacsvault pki init` makes one; `pacsvault key import` makes a lost one again")
-    })?;
+    let path = || {
+        context.settings()?.keyring().ok_or_else(|| {
+            let text = "no keyring is known: give --keyring FILE, such as pki/keyring.toml";
+            Failure::usage(text).hint("`pacsvault pki init` makes one; `pacsvault key import` makes a lost one again")
+        })
+    };
     match command {
-        Key::Status => status(context, &path).await,
+        Key::Status => status(context, &path()?).await,
         Key::Rewrap => rewrap(context).await,
-        Key::Retire => retire(context, &path).await,
+        Key::Retire => retire(context, &path()?).await,
         Key::Rotate { within } => {
             let from = WallMillis(wall_now().0 + u64::try_from(within.as_millis()).unwrap_or(u64::MAX));
-            rotate(context, &path, from)
+            rotate(context, &path()?, from)
         }
-        Key::Export { shares, threshold, out } => export(context, &path, (shares, threshold), out.as_deref()),
-        Key::Import { files, generations } => import(context, &path, &files, generations),
-        Key::Provider(guard) => protect(context, &path, guard),
+        Key::Export { shares, threshold, out } => export(context, &path()?, (shares, threshold), out.as_deref()),
+        Key::Import { files, generations } => import(context, &path()?, &files, generations),
+        Key::Backup(args) => bundle::backup(context, &path()?, &args),
+        Key::Restore { bundle, shares, to } => bundle::restore(context, &bundle, &to, &shares),
+        Key::Provider(guard) => protect(context, &path()?, guard),
     }
 }
 
@@ -85,7 +90,8 @@ fn guard_name(provider: Option<&Provider>) -> String {
     }
 }
 
-fn load(path: &Path) -> Result<Guarded, Failure> {
+/// The keyring at `path`.
+pub fn load(path: &Path) -> Result<Guarded, Failure> {
     let hint = "is it lost? `pacsvault key import` makes it again of shares, or of recovery.key";
     Guarded::load(path).map_err(|error| Failure::from(error).hint(hint))
 }
@@ -150,7 +156,8 @@ async fn rewrap(context: &Context) -> Result<(), Failure> {
     Ok(())
 }
 
-fn root_key(path: &Path) -> Result<RootKey, Failure> {
+/// The root key beside the keyring at `path`.
+pub fn root_key(path: &Path) -> Result<RootKey, Failure> {
     let hint = "run this where `pacsvault pki init` made it, or make it again of shares: `pacsvault key import`";
     RootKey::load(&path.with_file_name(ROOT_KEY)).map_err(|error| Failure::from(error).hint(hint))
 }
@@ -229,12 +236,13 @@ fn export(context: &Context, path: &Path, (count, threshold): (u8, u8), out: Opt
     keyring.exported = Some(wall_now());
     Guarded { keyring, provider }.save(path, Taken::Replace)?;
     remark(format!(
-        "next: {HAND_OUT}. Then `pacsvault status` warns no more. recovery.key can go when the shares are safe"
+        "next: {HAND_OUT}. Then `pacsvault status` warns no more. recovery.key can go when the shares are safe, and `pacsvault key backup` has run"
     ));
     Ok(())
 }
 
-fn import(context: &Context, path: &Path, files: &[PathBuf], generations: u32) -> Result<(), Failure> {
+/// The root key of `cluster` in files with its shares; `-` is standard input.
+pub fn root_in(files: &[PathBuf], cluster: ClusterId) -> Result<RootKey, Failure> {
     let mut texts = Vec::new();
     for file in files {
         let mut typed = String::new();
@@ -246,6 +254,15 @@ fn import(context: &Context, path: &Path, files: &[PathBuf], generations: u32) -
         read.map_err(|error| Failure::file("read", file, &error))?;
         texts.push(typed);
     }
+    // The whole root key serves as well as its shares.
+    let root = match texts.as_slice() {
+        [text] if RootKey::parse(text).is_some() => RootKey::parse(text),
+        _ => None,
+    };
+    Ok(root.map_or_else(|| shares::join(cluster, texts.iter().map(String::as_str)), Ok)?)
+}
+
+fn import(context: &Context, path: &Path, files: &[PathBuf], generations: u32) -> Result<(), Failure> {
     let present = path.exists().then(|| Guarded::load(path)).transpose().map_err(|error| {
         let hint = format!("if who guards it is lost for good, move {} away and repeat this", shown(path));
         Failure::from(error).hint(hint)
@@ -258,12 +275,7 @@ fn import(context: &Context, path: &Path, files: &[PathBuf], generations: u32) -
             Trust::parse(&text, &shown(&ca))?.cluster()
         }
     };
-    // The whole root key serves as well as its shares.
-    let root = match texts.as_slice() {
-        [text] if RootKey::parse(text).is_some() => RootKey::parse(text),
-        _ => None,
-    };
-    let root = root.map_or_else(|| shares::join(cluster, texts.iter().map(String::as_str)), Ok)?;
+    let root = root_in(files, cluster)?;
     if let Some(present) = present {
         // Another cluster's, or another life's, would open nothing.
         present.keyring.with_generations(&root, 1, WallMillis(0))?;

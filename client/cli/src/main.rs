@@ -6,7 +6,9 @@
 
 mod admin;
 mod args;
+mod backup;
 mod bench;
+mod bundle;
 mod correct;
 mod drain;
 mod explain;
@@ -182,6 +184,8 @@ async fn run(context: &Context, command: Command) -> Result<(), Failure> {
         Command::Repair(command) => repair::run(context, command).await,
         Command::Scrub(args) => scrub::run(context, args).await,
         Command::Profile(command) => repair::profile(context, command).await,
+        Command::Backup(command) => backup::run(context, command).await,
+        Command::Drill(args) => backup::drill::run(context, args).await,
         Command::Sample(args) => offline::sample(context, args),
         Command::Probe(args) => probe::run(context, args).await,
         Command::Bench(command) => bench::run(context, command).await,

@@ -275,7 +275,7 @@ impl Coordinator {
     }
 
     /// The key under which the catalog has an object.
-    fn catalog_key(&self, key: &ObjectKey) -> Result<ObjectKey, Fault> {
+    pub fn catalog_key(&self, key: &ObjectKey) -> Result<ObjectKey, Fault> {
         if key.document().is_none() { Ok(key.clone()) } else { Ok(self.keyring()?.catalog_key(key)) }
     }
 
@@ -390,6 +390,11 @@ impl Coordinator {
     /// None is held, and nobody gives any.
     pub async fn recent_layout(&self) -> Result<Arc<Layout>, Fault> {
         self.cluster.recent_layout().await
+    }
+
+    /// The layout with every change that was acknowledged to anyone, if a leader can be reached.
+    pub async fn true_layout(&self) -> Result<Arc<Layout>, Fault> {
+        self.cluster.true_layout().await
     }
 
     /// The layout as last seen.

@@ -341,7 +341,11 @@ impl Upload {
             let text = format!("the media type has more than {MEDIA_TYPE_BYTES_MAX} bytes; nothing was stored");
             return Err(Fault::new(Class::Reject, "PV-INVALID", text));
         }
-        let layout = self.coordinator.cluster.layout().await?;
+        let mut layout = self.coordinator.cluster.layout().await?;
+        if self.header.profile.as_ref().is_some_and(|name| !layout.profiles.contains_key(name)) {
+            // It may have been set a moment ago.
+            layout = self.coordinator.cluster.true_layout().await?;
+        }
         let name = self.header.profile.as_ref().unwrap_or(&layout.default_profile);
         let profile = layout.profiles.get(name).cloned().ok_or_else(|| {
             let known: Vec<_> = layout.profiles.keys().map(ToString::to_string).collect();

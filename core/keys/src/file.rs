@@ -59,7 +59,7 @@ struct File {
 }
 
 #[derive(Serialize, Deserialize)]
-struct Secrets {
+pub(crate) struct Secrets {
     names: String,
     generations: Vec<Numbered>,
 }
@@ -99,7 +99,7 @@ impl From<&Keyring> for Secrets {
 }
 
 impl Secrets {
-    fn keyring(&self, cluster: ClusterId, exported: Option<WallMillis>) -> Option<Keyring> {
+    pub(crate) fn keyring(&self, cluster: ClusterId, exported: Option<WallMillis>) -> Option<Keyring> {
         let one = |it: &Numbered| {
             Some((it.number, Generation { secret: secret(&it.secret)?, from: WallMillis(it.from_millis) }))
         };

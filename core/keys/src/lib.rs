@@ -11,8 +11,9 @@
 //!
 //! Modules: `secret` (how one secret follows from another), `message` (short texts), [`content`] (frames), [`keyring`] (which key is for
 //! what), [`file`] (where keys lie), [`provider`] (who guards them), [`shares`] (the root key on paper), [`holder`] (keys of a running
-//! process).
+//! process), [`bundle`] (keys and certificates in a file that the shares open).
 
+pub mod bundle;
 pub mod content;
 mod error;
 pub mod file;

@@ -7,7 +7,7 @@ use futures::future::join_all;
 use pacsvault_model::{
     catalog::{
         View,
-        govern::{Accessed, Govern, approval, keep, past, report, trash},
+        govern::{Accessed, Govern, approval, keep, past, recovery, report, trash},
         query,
     },
     ids::{Extent, ShardIndex, StripeIndex, Tenant, VolumeId, WallMillis},
@@ -70,7 +70,9 @@ impl Asking<'_> {
             let reports = report::records(view, &report::Kind::ALL)?;
             let tenants = if asked.whole { query::tenants(view)? } else { Vec::new() };
             let tenants = tenants.iter().map(ToString::to_string).collect();
+            let recovery = recovery::recovery(view)?;
             Ok(v1::OverviewReply {
+                recovery,
                 policy: Some(policy),
                 holds,
                 requests,

@@ -38,11 +38,10 @@ impl Asking<'_> {
             for (record, line) in records {
                 lines.extend(omitted(covered..record.number)?);
                 covered = record.number + 1;
-                let mut told = v1::AuditLine { line, ..v1::AuditLine::default() };
+                let encrypted_reason = log::reason(view, &record)?.unwrap_or_default().into();
+                let mut told = v1::AuditLine { line, encrypted_reason, ..v1::AuditLine::default() };
                 if let (Some(keyring), Some(about)) = (&keyring, record.extent()) {
-                    let reason =
-                        log::reason(view, &record)?.and_then(|sealed| keyring.open_reason(&about.tenant, &sealed));
-                    told.reason = reason.unwrap_or_default();
+                    told.reason = keyring.open_reason(&about.tenant, &told.encrypted_reason).unwrap_or_default();
                     let shown = |about: &Extent| rules::patients(view, keyring, about).unwrap_or_default();
                     told.patients.clone_from(patients.entry(about).or_insert_with_key(shown));
                 }

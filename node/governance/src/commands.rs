@@ -6,7 +6,7 @@ use pacsvault_model::{
     catalog::{
         Command, Outcome, Rejection, Seal,
         command::{Rewrap, Wrapped},
-        govern::{Govern, approval},
+        govern::{Govern, approval, recovery::Step},
         query,
     },
     documents::{CORRECTION, correction_of, is_disposable},
@@ -36,11 +36,13 @@ fn source(command: &Command) -> Source {
     let Command::Govern(govern) = command else { return Source::Anybody };
     match **govern {
         Govern::Record(_) | Govern::Retain { .. } | Govern::Hold(..) | Govern::Emergency(..) => Source::Node,
-        Govern::Restore(_) | Govern::Revert(..) | Govern::Report(_) | Govern::Decline(_) => Source::Anybody,
+        Govern::Report(_) => Source::Anybody,
+        Govern::Restore(_) | Govern::Revert(..) | Govern::Decline(_) => Source::Anybody,
         Govern::SetPolicy(_)
         | Govern::Release(..)
         | Govern::Purge(_)
         | Govern::Erase(_)
+        | Govern::Recover(_)
         | Govern::Resume(_)
         | Govern::Request(_)
         | Govern::Approve(_) => Source::AtLeader,
@@ -139,6 +141,12 @@ impl Asking<'_> {
                 Govern::Purge(extent) => (Need::CONTROL.to("purge"), Some(extent.clone())),
                 Govern::Resume(tenant) => (Need::CONTROL.to("resume-deleting"), Some(Extent::all(tenant))),
                 Govern::Unshare(study, _) => (Need::CURATE.to("unshare"), Some(study.clone())),
+                Govern::Recover(step) => {
+                    if let Step::End(policy) = step {
+                        policy.message().tenants.iter().try_for_each(|tenant| rules::check(&tenant.rules))?;
+                    }
+                    (Need::CONTROL.to("recover"), None)
+                }
                 Govern::Report(report) if report.message().retired => (Need::OPERATE.to("retire"), None),
                 Govern::Report(_) => (Need::REPORT, None),
                 Govern::Request(commands) => {

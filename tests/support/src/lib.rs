@@ -9,7 +9,8 @@
 //!
 //! Modules: [`bed`] (a cluster and its clients), [`operator`] (what nodes are asked), [`session`] (one client and its record), [`load`] (many of them), [`history`] (what
 //! they were told), [`promises`] (whether it holds), [`proof`] (what the volumes themselves say), [`scene`] (a cluster under load, from
-//! its disaster to the proof), [`disk`] (what befalls disks), [`refusal`] (nodes that must not start). Processes are started by
+//! its disaster to the proof), [`disk`] (what befalls disks), [`refusal`] (nodes that must not start), [`runbook`] (what people type).
+//! Processes are started by
 //! `pacsvault-harness`, which depends on nothing heavy, for `cargo xtask`.
 
 use std::time::Duration;
@@ -24,6 +25,7 @@ pub mod promises;
 pub mod proof;
 mod python;
 pub mod refusal;
+pub mod runbook;
 pub mod scene;
 pub mod session;
 

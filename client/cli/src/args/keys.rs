@@ -60,9 +60,48 @@ pub enum Key {
         #[arg(long, default_value_t = 20, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..=1000))]
         generations: u32,
     },
+    /// Put the keyring, the CA and the backup's password into one small file that the shares open
+    #[command(
+        after_help = "Examples:\n  pacsvault key backup --out keys.bundle --repo s3:https://s3.example/backup --password-file password --with s3.env\n  pacsvault key backup --out keys.bundle share-1.txt share-4.txt share-5.txt\n\nWith this file, enough shares and the repository, empty machines become the cluster again:\ndocs/runbooks/bare-restore.md. Make it anew when the CA, the password or the keys change."
+    )]
+    Backup(KeyBackup),
+    /// Open a file of `key backup` with shares: on an empty machine, or to see that it works
+    #[command(
+        after_help = "Examples:\n  pacsvault key restore keys.bundle --to pki share-1.txt share-4.txt share-5.txt\n  pacsvault key restore keys.bundle --to pki -        type them, one line each, then Ctrl-D"
+    )]
+    Restore {
+        /// What `key backup` wrote
+        bundle: PathBuf,
+        /// Files with shares, or recovery.key; `-` for standard input
+        #[arg(required = true, value_name = "SHARE")]
+        shares: Vec<PathBuf>,
+        /// Folder for its files. None is overwritten
+        #[arg(long, value_name = "DIR")]
+        to: PathBuf,
+    },
     /// Say who guards the keyring, so that its file alone opens nothing
     #[command(subcommand)]
     Provider(Provider),
+}
+
+/// What goes into a bundle.
+#[derive(Debug, Args)]
+pub struct KeyBackup {
+    /// Files with shares; `-` for standard input. Without any, the recovery.key beside the keyring is taken
+    #[arg(value_name = "SHARE")]
+    pub shares: Vec<PathBuf>,
+    /// The file to write. An older bundle of this cluster is replaced
+    #[arg(long, value_name = "FILE")]
+    pub out: PathBuf,
+    /// Where the backup of content is
+    #[arg(long, env = "RESTIC_REPOSITORY", hide_env_values = true)]
+    pub repo: Option<String>,
+    /// File with that repository's password
+    #[arg(long, env = "RESTIC_PASSWORD_FILE", value_name = "FILE")]
+    pub password_file: Option<PathBuf>,
+    /// One more small text file, such as credentials for S3, a key for SFTP or the certificate of a former CA
+    #[arg(long, value_name = "FILE")]
+    pub with: Vec<PathBuf>,
 }
 
 /// Who guards a keyring.

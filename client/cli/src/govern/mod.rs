@@ -98,7 +98,7 @@ async fn destroy(context: &Context, client: &Client, commands: &[Command]) -> Re
 }
 
 /// `STUDY` or `@BUCKET`, of the client's tenant unless another stands in front.
-fn extent(client: &Client, name: &str) -> Result<Extent, Failure> {
+pub fn extent(client: &Client, name: &str) -> Result<Extent, Failure> {
     let whole = if name.contains('/') { name.to_owned() } else { format!("{}/{name}", client.config().tenant) };
     whole.parse().map_err(|error| Failure::usage(format!("{error}")).hint("`pacsvault ls` prints studies and buckets"))
 }

@@ -555,7 +555,7 @@ fn same_content(
         .seal
         .as_ref()
         .is_some_and(|known| known.content_id == seal.content_id.0.as_slice() && known.size_bytes == seal.size_bytes);
-    if !same {
+    if !same || super::govern::recovery::is_expected(view, &keys::object_name(&seal.key), live.version)? {
         return Ok(None);
     }
     resolve(view, live.clone()).map(Some)

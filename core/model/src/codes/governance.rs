@@ -113,6 +113,19 @@ pub(super) const CODES: &[Code] = &[
         not_to_do: &["Do not tell the patient that all is gone."],
     },
     Code {
+        name: "PV-NOT-RECOVERED",
+        title: "the backup is not back in the cluster",
+        told: &[Fault(Reject), Exit(1)],
+        said_by: "command line",
+        meaning: "`pacsvault backup recover` cannot begin with this cluster, or files of the snapshot are damaged.",
+        effect: "What was brought back stays. A cluster whose recovery has begun stays closed to everybody else.",
+        to_do: &[
+            "Repeat the command: it goes on where it stopped, also with another copy of the same snapshot.",
+            "If no copy has the damaged files, add `--skip-damaged`, and keep the list of what is lost.",
+        ],
+        not_to_do: &["Do not forget or prune snapshots before the recovery has ended."],
+    },
+    Code {
         name: "PV-MEDIA-DUE",
         title: "offline media have failed, or are due to be read again",
         told: &[Warning],

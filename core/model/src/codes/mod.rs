@@ -7,6 +7,7 @@
 //! several lines, which are wrapped anew; an empty line begins a paragraph. Other codes are named without backticks:
 //! pages link them.
 
+mod backup;
 mod commands;
 mod consensus;
 mod content;
@@ -130,6 +131,7 @@ const COLUMNS: usize = 100;
 /// All codes, by name.
 pub fn all() -> Vec<&'static Code> {
     let files = [
+        backup::CODES,
         commands::CODES,
         consensus::CODES,
         content::CODES,

@@ -39,6 +39,7 @@ impl From<&Govern> for v1::Govern {
             }
             Govern::Share(share) => Kind::Share((&*share).into()),
             Govern::Unshare(study, id) => Kind::Unshare(v1::Unshare { extent: study.to_string(), id }),
+            Govern::Recover(step) => Kind::Recover(step.into()),
             Govern::Report(report) => Kind::Report(report.message().clone()),
             Govern::Request(all) => {
                 Kind::Request(v1::Commands { commands: all.iter().map(v1::Command::from).collect() })
@@ -93,6 +94,7 @@ impl TryFrom<v1::Govern> for Govern {
             }
             Kind::Share(it) => Self::Share(Box::new(parse("share", Some(it))?)),
             Kind::Unshare(it) => Self::Unshare(extent(&it.extent)?, it.id),
+            Kind::Recover(it) => Self::Recover(parse("recover", Some(it))?),
             Kind::Report(it) => Self::Report(parse("report", Some(it))?),
             Kind::Request(it) => Self::Request(parse_all("commands", it.commands)?),
             Kind::Approve(it) => Self::Approve(Digest(fixed("approve", &it)?)),

@@ -14,6 +14,7 @@ mod govern;
 mod health;
 mod layout;
 mod proposal;
+mod recovery;
 mod shard;
 mod stored;
 

@@ -82,6 +82,9 @@ pub fn kept(view: &dyn View, policy: &Policy, extent: &Extent) -> Result<Option<
     if let Some(hold) = holds_on(view, extent)?.first() {
         return Ok(Some(Rejection::Held(format!("{extent} is under the legal hold {} of {}", hold.name, hold.by))));
     }
+    if let Some(why) = super::recovery::under_way(view)? {
+        return Ok(Some(Rejection::Retained(why)));
+    }
     let (Some(collection), Some(_)) = (&extent.collection, extent.study()) else { return Ok(None) };
     let (state, mut own) = (state(view)?, retention(view, extent)?);
     own.dates.sort_by_key(|date| std::cmp::Reverse(date.until_millis));
@@ -193,6 +196,31 @@ fn store(overlay: &mut Overlay<'_>, study: &Extent, new: &v1::Retention) -> Resu
     Ok(())
 }
 
+/// Stores what was `found`, but moves no date nearer. Answers the names of the rules whose dates have moved.
+pub(super) fn extend(overlay: &mut Overlay<'_>, study: &Extent, found: &v1::Retention) -> Result<String, Error> {
+    let mut new = v1::Retention { dates: retention(overlay, study)?.dates, ..found.clone() };
+    let mut rules = Vec::new();
+    for date in &found.dates {
+        if !covers(&new, date) {
+            new.dates.retain(|known| !is_alike(known, date));
+            new.dates.push(date.clone());
+            rules.push(date.rule.as_str());
+        }
+    }
+    store(overlay, study, &new)?;
+    rules.dedup();
+    Ok(rules.join(" "))
+}
+
+/// Places a hold; false when there is one of this name already.
+pub(super) fn place(overlay: &mut Overlay<'_>, extent: &Extent, hold: &v1::HoldRecord) -> Result<bool, Error> {
+    let is_new = overlay.get(&hold_key(extent, &hold.name))?.is_none();
+    if is_new {
+        overlay.put(hold_key(extent, &hold.name), frame(hold));
+    }
+    Ok(is_new)
+}
+
 /// Forgets whose study it was.
 pub(super) fn forget(overlay: &mut Overlay<'_>, study: &Extent) -> Result<(), Error> {
     overlay.delete(Table::Due.of(study));
@@ -217,23 +245,13 @@ impl Machine {
         if policy_version != self.governed.policy.message().version {
             return Err(Rejection::Changed("the policy".to_owned()).into());
         }
-        let mut new = v1::Retention { dates: retention(overlay, study)?.dates, ..found.clone() };
-        let mut rules = Vec::new();
-        for date in &found.dates {
-            if !covers(&new, date) {
-                new.dates.retain(|known| !is_alike(known, date));
-                new.dates.push(date.clone());
-                rules.push(date.rule.as_str());
-            }
-        }
-        store(overlay, study, &new)?;
+        let rules = extend(overlay, study, found)?;
         if due.index <= seen.0 {
             overlay.delete(Table::Due.of(study));
         }
-        rules.dedup();
         if !rules.is_empty() {
             // Not the date: it could tell a birthday.
-            self.append(overlay, at, Event::new("retain", Some(study.clone()), rules.join(" ")));
+            self.append(overlay, at, Event::new("retain", Some(study.clone()), rules));
         }
         Ok(())
     }
@@ -246,10 +264,9 @@ impl Machine {
         case: &str,
         reason: &[u8],
     ) -> Result<(), Stop> {
-        if overlay.get(&hold_key(extent, case))?.is_none() {
-            let (name, by) = (case.to_owned(), at.origin.proven());
-            let hold = v1::HoldRecord { extent: extent.to_string(), name, by, since_millis: at.time.0 };
-            overlay.put(hold_key(extent, case), frame(&hold));
+        let (name, by) = (case.to_owned(), at.origin.proven());
+        let hold = v1::HoldRecord { extent: extent.to_string(), name, by, since_millis: at.time.0 };
+        if place(overlay, extent, &hold)? {
             self.append(overlay, at, Event { reason, ..Event::new("hold", Some(extent.clone()), case) });
         }
         Ok(())

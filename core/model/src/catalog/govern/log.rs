@@ -1,7 +1,8 @@
 //! The audit log in the catalog: a record for each change and each access.
 //!
 //! **Invariants.** A change and its record are in one batch of one entry: they are as durable as the log, and no crash parts them. No command
-//! changes or removes a record. Records are inside the state digest, so all replicas have the same tree.
+//! changes or removes a record; only a [recovery](super::recovery) gives those of an empty cluster other numbers.
+//! Records are inside the state digest, so all replicas have the same tree.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -154,16 +155,43 @@ impl Machine {
             request: at.origin.request.to_string(),
         };
         let line = serde_json::to_vec(&record).expect("texts and numbers");
+        self.push(overlay, event.about.as_ref(), line, event.reason);
+    }
+
+    /// Adds the line of the next record.
+    pub(super) fn push(&mut self, overlay: &mut Overlay<'_>, about: Option<&Extent>, line: Vec<u8>, reason: &[u8]) {
+        let number = self.governed.tree.size();
         self.governed.tree.push(1, leaf_hash(&line), |count, root| {
             if count >= SUBTREE_MIN {
                 overlay.put(subtree_key(number + 1, count), root.0.to_vec());
             }
         });
         overlay.put(record_key(number), line);
-        if let Some(about) = &event.about {
-            overlay.put(trail_key(about, number), event.reason.to_vec());
+        if let Some(about) = about {
+            overlay.put(trail_key(about, number), reason.to_vec());
         }
     }
+}
+
+/// The last records with their reasons, for a recovery, which puts others in their place and adds them again.
+pub(super) fn take(overlay: &mut Overlay<'_>, range: Range<u64>) -> Result<Vec<(Record, Vec<u8>)>, Error> {
+    let one = |number| {
+        let record = record(overlay, number)?.0;
+        let reason = reason(overlay, &record)?.unwrap_or_default();
+        record.extent().iter().for_each(|about| overlay.delete(trail_key(about, number)));
+        Ok((record, reason))
+    };
+    range.map(one).collect()
+}
+
+/// Erases the reasons of all records about a study.
+pub(super) fn forget_reasons(overlay: &mut Overlay<'_>, study: &Extent) -> Result<(), Error> {
+    for (row, reason) in super::rows::within(overlay, Table::Trail.of(study), usize::MAX)? {
+        if !reason.is_empty() {
+            overlay.put(row, Vec::new());
+        }
+    }
+    Ok(())
 }
 
 /// Records of an accepted command that does not write its own.

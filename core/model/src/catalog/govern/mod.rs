@@ -4,13 +4,14 @@
 //!
 //! [`log`] has the audit log, [`keep`] holds and retention, [`trash`] the two steps of deleting and erasure, [`approval`] the second
 //! person, [`access`] the policy and emergencies, [`past`] what was and the way back, [`report`] backups and drills, [`share`] links for
-//! people outside, `rows` where it all is stored.
+//! people outside, [`recovery`] the filling of an empty cluster from a backup, `rows` where it all is stored.
 
 pub mod access;
 pub mod approval;
 pub mod keep;
 pub mod log;
 pub mod past;
+pub mod recovery;
 pub mod report;
 mod rows;
 pub mod share;
@@ -74,6 +75,8 @@ pub enum Govern {
     Share(Box<share::Share>),
     /// Ends the share of this study with this id.
     Unshare(Extent, String),
+    /// A step of a recovery from a backup.
+    Recover(recovery::Step),
     /// How a backup, a verification, a drill or a medium has turned out.
     Report(report::Report),
     /// Asks for a second person's approval.
@@ -92,9 +95,9 @@ impl Govern {
     /// The version of commands that has brought it.
     pub fn version(&self) -> u32 {
         match self {
-            Self::Revert(..) | Self::Report(_) => HISTORY_VERSION,
             Self::SetPolicy(policy) => policy.commands_version(),
             Self::Share(_) | Self::Unshare(..) => HISTORY_VERSION,
+            Self::Revert(..) | Self::Report(_) | Self::Recover(_) => HISTORY_VERSION,
             Self::Request(commands) => commands.iter().map(Command::version).fold(GOVERNANCE_VERSION, u32::max),
             Self::Record(_)
             | Self::Retain { .. }
@@ -185,7 +188,11 @@ impl Machine {
     pub(super) fn govern(&mut self, overlay: &mut Overlay<'_>, at: At<'_>, govern: &Govern) -> Result<Outcome, Stop> {
         self.initialised()?;
         match govern {
-            Govern::SetPolicy(policy) => self.set_policy(overlay, at, policy)?,
+            Govern::SetPolicy(policy) => {
+                recovery::under_way(overlay)?.map_or(Ok(()), |why| Err(super::Rejection::NotAllowed(why)))?;
+                self.set_policy(overlay, at, policy)?;
+            }
+            Govern::Recover(step) => self.recover(overlay, at, step)?,
             Govern::Record(accessed) => self.record_access(overlay, at, accessed)?,
             Govern::Retain { extent, seen, policy_version, found } => {
                 self.retain(overlay, at, extent, (*seen, *policy_version), found)?;

@@ -48,7 +48,7 @@ pub fn unknown(view: &dyn View, format: u32, time: WallMillis) -> Result<Option<
         return Ok(Some(Rejection::UpgradePending { needed: HISTORY_VERSION, present: format }));
     }
     let since = WallMillis(state(view)?.history_millis);
-    let text = || format!("this cluster has kept its past since {}, when it was upgraded", Date(since));
+    let text = || format!("this cluster has kept its past since {}, when it was upgraded or recovered", Date(since));
     Ok((time < since).then(|| Rejection::NotAllowed(text())))
 }
 

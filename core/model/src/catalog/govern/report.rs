@@ -245,6 +245,16 @@ fn count(overlay: &mut Overlay<'_>, now: WallMillis) -> Result<(), Stop> {
     Ok(())
 }
 
+/// Takes over a record of a backup. False when its name is known, or too many are.
+pub(super) fn adopt(overlay: &mut Overlay<'_>, last: &Report, record: &v1::ReportRecord) -> Result<bool, Error> {
+    let (key, names_max) = (last.kind.row(&last.message.name), last.kind.names_max());
+    let is_new = overlay.get(&key)?.is_none() && within(overlay, last.kind.row(""), names_max)?.len() < names_max;
+    if is_new {
+        overlay.put(key, frame(record));
+    }
+    Ok(is_new)
+}
+
 impl Machine {
     pub(super) fn report(&mut self, overlay: &mut Overlay<'_>, at: At<'_>, report: &Report) -> Result<(), Stop> {
         let v1::Report { kind, name, ok, objects, bytes, took_ms, .. } = &report.message;

@@ -41,6 +41,10 @@ pub(super) enum Table {
     Ripening = 11,
     /// Extent, instance that was replaced by another encoding: nothing.
     Replaced = 12,
+    /// Nothing: `RecoveryRecord`.
+    Recovery = 23,
+    /// Object name: the version u32 that a recovery expects of it.
+    Expected = 24,
     /// Kind, 00, name: `ReportRecord`. Nothing: `BurstRecord` of the reports of backups' certificates.
     Report = 20,
     /// Slot of 20 bits: `SessionRecord`.

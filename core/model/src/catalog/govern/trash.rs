@@ -396,11 +396,7 @@ impl Machine {
         for (row, _) in within(overlay, keys::shared_of(&name(study)), usize::MAX)? {
             overlay.delete(row);
         }
-        for (row, reason) in within(overlay, Table::Trail.of(study), usize::MAX)? {
-            if !reason.is_empty() {
-                overlay.put(row, Vec::new());
-            }
-        }
+        super::log::forget_reasons(overlay, study)?;
         keep::forget(overlay, study)?;
         super::share::forget(overlay, study)?;
         self.append(overlay, at, Event::new("erase", Some(study.clone()), ""));

@@ -1,0 +1,82 @@
+//! `backup run`.
+
+use std::sync::atomic::Ordering::Relaxed;
+
+use pacsvault_backup::run::{Options, Saved};
+use pacsvault_model::{catalog::govern::report::Kind, ids::Span};
+use serde_json::json;
+use tokio::runtime::Handle;
+
+use super::{Reported, interrupted, only, watched};
+use crate::{
+    Context,
+    args::backup::{MAIN, Run},
+    failure::{Exit, Failure},
+    output::{Out, counted, remark, size_text},
+};
+
+/// Makes a snapshot, and tells the cluster.
+pub async fn run(context: &Context, args: Run) -> Result<(), Failure> {
+    let options = Options { only: only(context)?, force: args.force };
+    if options.only.is_some() && args.reporting.name == MAIN {
+        let text = "the backup of one tenant would be taken for that of the whole vault";
+        return Err(Failure::usage(text).hint("give it a name of its own: --name LABEL"));
+    }
+    let (client, reported) = (context.connect()?, Reported::begin(Kind::Backup));
+    let watch = reported.watch.clone();
+    let stopper = tokio::spawn(async move {
+        interrupted().await;
+        remark("saving what was read so far; interrupt again to end at once");
+        watch.stop.store(true, Relaxed);
+        interrupted().await;
+        std::process::exit(Exit::Failed as i32);
+    });
+    let (reader, runtime, repo) = (client.clone(), Handle::current(), args.repo);
+    let saved =
+        watched(context.out, &reported.watch, move |watch| Ok(repo.open()?.run(&reader, &runtime, &options, watch)?));
+    let outcome = saved.await.and_then(|saved| tell(context.out, &saved, &reported));
+    let ended = reported.end(Some(&client), &args.reporting, outcome).await;
+    stopper.abort();
+    ended
+}
+
+/// Prints what was done. Answers the detail of the report.
+fn tell(out: Out, saved: &Saved, reported: &Reported) -> Result<String, Failure> {
+    let (about, id, watch) = (&saved.about, &saved.id[..8], &reported.watch);
+    let (read, read_bytes) = (watch.objects.load(Relaxed), watch.size_bytes.load(Relaxed));
+    let (reused, reused_bytes) = (about.objects.saturating_sub(read), about.size_bytes.saturating_sub(read_bytes));
+    let holds = format!(
+        "{} in {}, {}",
+        counted(about.objects, "version"),
+        if about.studies == 1 { "1 study".to_owned() } else { format!("{} studies", about.studies) },
+        size_text(about.size_bytes)
+    );
+    let value = json!({
+        "snapshot": saved.id, "parent": saved.parent, "complete": about.complete, "shrunk": saved.has_shrunk,
+        "tenants": about.tenants, "studies": about.studies, "objects": about.objects, "bytes": about.size_bytes,
+        "listed": saved.changed, "read_objects": read, "read_bytes": read_bytes, "reused_objects": reused,
+        "reused_bytes": reused_bytes, "added_bytes": about.added_bytes, "took_ms": reported.took_ms(),
+    });
+    out.either(&value, || {
+        [
+            format!("snapshot {id}{}: {holds}", if about.complete { "" } else { ", INCOMPLETE" }),
+            format!("  changed  {} of the studies and buckets", saved.changed),
+            format!("  read     {}, {}", counted(read, "version"), size_text(read_bytes)),
+            format!("  reused   {}, {}", counted(reused, "version"), size_text(reused_bytes)),
+            format!("  added    {} to the repository, in {}", size_text(about.added_bytes), Span(reported.took_ms())),
+        ]
+        .join("\n")
+    });
+    if !about.complete {
+        let why = match watch.problems().0 {
+            0 => "the run was interrupted".to_owned(),
+            count => counted(count, "problem"),
+        };
+        return Err(Failure::failed("PV-BACKUP-INCOMPLETE", format!("snapshot {id} is incomplete: {why}")));
+    }
+    if saved.has_shrunk {
+        let text = format!("snapshot {id} is complete, but has less than half of an earlier one");
+        return Err(Failure::failed("PV-BACKUP-SHRUNK", text));
+    }
+    Ok(format!("snapshot {id}: {holds}"))
+}

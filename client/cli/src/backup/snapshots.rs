@@ -1,0 +1,175 @@
+//! `backup list`, `verify`, `restore` and `forget`: what needs a repository, and no cluster.
+
+use std::{
+    path::Path,
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::Duration,
+};
+
+use pacsvault_backup::{
+    Snapshot, Watch,
+    repository::{Entry, named, newest},
+    retention::{self, Rules, State, Verdict},
+    verify::Share,
+};
+use pacsvault_model::{
+    catalog::govern::report::Kind,
+    ids::{Date, Span, Tenant, Uid},
+};
+use pacsvault_runtime::wall_now;
+use serde_json::{Value, json};
+
+use super::{Reported, only, undamaged, watched};
+use crate::{
+    Context,
+    args::backup::{Forget, Repo, Restore, Verify},
+    failure::Failure,
+    govern::{dry_run, show},
+    output::{Out, counted, remark, shown, size_text},
+};
+
+const COLUMNS: [&str; 7] = ["id", "time", "state", "tenants", "studies", "size", "added"];
+
+fn row(entry: &Entry, state: State) -> Value {
+    let about = entry.about.as_ref();
+    json!({
+        "id": entry.short_id(), "snapshot": entry.id, "state": state.name(),
+        "time": Date(entry.time).to_string(), "stored": Date(entry.stored).to_string(),
+        "cluster": about.map(|it| &it.cluster), "tenants": about.map(|it| &it.tenants),
+        "studies": about.map(|it| it.studies), "objects": about.map(|it| it.objects),
+        "bytes": about.map(|it| it.size_bytes), "size": about.map(|it| size_text(it.size_bytes)),
+        "added_bytes": about.map(|it| it.added_bytes), "added": about.map(|it| size_text(it.added_bytes)),
+    })
+}
+
+pub fn list(out: Out, repo: &Repo) -> Result<(), Failure> {
+    let entries = repo.open()?.snapshots()?;
+    let states = retention::states(&entries, wall_now());
+    show(out, &COLUMNS, entries.iter().zip(states).map(|(entry, state)| row(entry, state)));
+    Ok(())
+}
+
+pub async fn verify(context: &Context, args: Verify) -> Result<(), Failure> {
+    let client = if args.offline { None } else { Some(context.connect()?) };
+    let (reported, data) =
+        (Reported::begin(Kind::Verify), args.read_data.then_some(Share::ALL).or(args.read_data_subset));
+    let (repo, id, watch) = (args.repo, args.snapshot, &reported.watch);
+    let verified =
+        watched(context.out, watch, move |watch| Ok(repo.open()?.verify(id.as_deref(), data, watch)?.entry().clone()))
+            .await;
+    let outcome = verified.and_then(|entry| {
+        undamaged(watch, "PV-BACKUP-DAMAGED", "the repository is damaged")?;
+        let (objects, bytes) = (watch.objects.load(Relaxed), watch.size_bytes.load(Relaxed));
+        let read = match data {
+            None => "no content was read".to_owned(),
+            Some(_) => format!("{} of it had the vault's digests, {}", counted(objects, "version"), size_text(bytes)),
+        };
+        let detail = format!("no damage; snapshot {} has all that its facts name; {read}", entry.short_id());
+        let value = json!({"ok": true, "snapshot": entry.id, "read_objects": objects, "read_bytes": bytes});
+        context.out.either(&value, || detail.clone());
+        Ok(detail)
+    });
+    reported.end(client.as_ref(), &args.reporting, outcome).await
+}
+
+pub async fn restore(context: &Context, args: Restore) -> Result<(), Failure> {
+    let (only, watch, to) = (only(context)?, Arc::<Watch>::default(), shown(&args.to));
+    let restored = watched(context.out, &watch, move |watch| {
+        let repository = args.repo.open()?;
+        let entries = repository.snapshots()?;
+        let entry = match args.snapshot.as_deref().filter(|id| *id != "latest") {
+            Some(id) => named(&entries, id)?,
+            None => newest(&entries, only.as_ref().map(Tenant::as_str))?,
+        };
+        let mut states = entries.iter().zip(retention::states(&entries, wall_now()));
+        if let Some((_, state)) = states.find(|(one, state)| one.id == entry.id && *state != State::Good) {
+            remark(format!(
+                "note: snapshot {} is {}; `pacsvault backup list` shows others",
+                entry.short_id(),
+                state.name()
+            ));
+        }
+        let snapshot = repository.read(entry)?;
+        if args.study.is_empty() {
+            snapshot.restore(only.as_ref(), &args.to, watch)?;
+        } else {
+            restore_studies(&snapshot, only.as_ref(), &args.study, &args.to, watch)?;
+        }
+        Ok(entry.clone())
+    });
+    let entry = restored.await?;
+    let (objects, bytes) = (watch.objects.load(Relaxed), watch.size_bytes.load(Relaxed));
+    context.out.either(&json!({"snapshot": entry.id, "objects": objects, "bytes": bytes, "to": to}), || {
+        let (files, size) = (counted(objects, "file"), size_text(bytes));
+        format!("{files}, {size} from snapshot {} of {} in {to}, digests checked", entry.short_id(), Date(entry.time))
+    });
+    undamaged(&watch, "PV-BACKUP-DAMAGED", "not all could be restored")
+}
+
+fn restore_studies(
+    snapshot: &Snapshot,
+    only: Option<&Tenant>,
+    studies: &[Uid],
+    to: &Path,
+    watch: &Watch,
+) -> Result<(), Failure> {
+    let lines = snapshot.contents(only)?;
+    let find = |study: &Uid| match Vec::from_iter(lines.iter().filter(|line| line.extent.study() == Some(study)))[..] {
+        [line] => Ok((&line.extent, to.join(study.as_str()))),
+        [] => Err(Failure::failed(
+            "PV-NOT-FOUND",
+            format!("snapshot {} has no study {study}", snapshot.entry().short_id()),
+        )
+        .hint("an older one may have it: `pacsvault backup list`, then --snapshot ID")),
+        _ => Err(Failure::usage(format!("several tenants have a study {study}: say which with --tenant"))),
+    };
+    watch.total.store(studies.len() as u64, Relaxed);
+    for (extent, folder) in studies.iter().map(find).collect::<Result<Vec<_>, _>>()? {
+        snapshot.restore_one(extent, &folder, watch)?;
+    }
+    Ok(())
+}
+
+pub fn forget(out: Out, args: &Forget) -> Result<(), Failure> {
+    let span = |time: Duration| Span(u64::try_from(time.as_millis()).unwrap_or(u64::MAX));
+    let rules = Rules {
+        all: span(args.keep_within),
+        weekly: span(args.keep_within_weekly),
+        monthly: span(args.keep_within_monthly),
+        yearly: span(args.keep_within_yearly),
+    };
+    let repository = args.repo.open()?;
+    let entries = repository.proven_snapshots()?;
+    let mut verdicts = retention::plan(&entries, &rules, wall_now());
+    let chosen = args.snapshot.iter().map(|id| named(&entries, id)).collect::<Result<Vec<_>, _>>()?;
+    if !chosen.is_empty() {
+        for (entry, verdict) in entries.iter().zip(&mut verdicts) {
+            verdict.kept = (!chosen.contains(&entry)).then_some("not named");
+        }
+        let good = || verdicts.iter().filter(|verdict| verdict.state == State::Good);
+        if good().count() > 0 && good().all(|verdict| verdict.kept.is_none()) {
+            return Err(
+                Failure::usage("that would remove the last good snapshot").hint("run `pacsvault backup run` first")
+            );
+        }
+    }
+    let planned = || entries.iter().zip(&verdicts);
+    let with_plan = |(entry, verdict): (&Entry, &Verdict)| {
+        let mut row = row(entry, verdict.state);
+        row["plan"] = verdict.kept.map_or("REMOVE".to_owned(), |why| format!("keep: {why}")).into();
+        row["remove"] = verdict.kept.is_none().into();
+        row
+    };
+    show(out, &[&COLUMNS[..6], &["plan"]].concat(), planned().map(with_plan));
+    if !args.yes {
+        return dry_run(out);
+    }
+    let doomed = Vec::from_iter(planned().filter(|(_, verdict)| verdict.kept.is_none()).map(|(entry, _)| entry));
+    let pruned = repository.forget(&doomed, args.grace)?;
+    let (freed, waiting) = (pruned.freed_bytes, pruned.waiting_bytes);
+    out.either(&json!({"done": true, "removed": doomed.len(), "freed_bytes": freed, "waiting_bytes": waiting}), || {
+        let (removed, freed, waiting) = (counted(doomed.len(), "snapshot"), size_text(freed), size_text(waiting));
+        format!("\nremoved {removed}; {freed} given back, {waiting} more by a call after {}", span(args.grace))
+    });
+    Ok(())
+}

@@ -1,0 +1,133 @@
+//! `key backup` and `key restore`: keys and certificates in one small file that the shares on paper open.
+//!
+//! **Invariants.** Restoring never replaces a file, and can be repeated. The root key is written nowhere.
+
+use std::{
+    collections::BTreeMap,
+    fs::{self, DirBuilder},
+    os::unix::fs::DirBuilderExt,
+    path::{Path, PathBuf},
+};
+
+use pacsvault_files::Taken;
+use pacsvault_keys::{
+    Guarded,
+    bundle::{Bundle, cluster_of, is_name},
+    file::{KEYRING, ROOT_KEY},
+};
+use pacsvault_security::{Authority, credentials::Trust};
+use serde_json::json;
+
+use super::{
+    Context,
+    args::KeyBackup,
+    failure::Failure,
+    keys,
+    output::{remark, shown},
+};
+
+const CA: &str = "ca.pem";
+const CA_KEY: &str = "ca.key";
+/// Where the backup of content is, and what opens it.
+const REPOSITORY: &str = "repository";
+const PASSWORD: &str = "repository-password";
+/// A bundle is for secrets, not for data.
+const FILE_BYTES_MAX: u64 = 256 << 10;
+
+fn read(path: &Path) -> Result<String, Failure> {
+    if fs::metadata(path).is_ok_and(|it| it.len() > FILE_BYTES_MAX) {
+        return Err(Failure::usage(format!("{} has more than 256 KiB: a bundle is for keys", shown(path))));
+    }
+    fs::read_to_string(path).map_err(|error| Failure::file("read", path, &error))
+}
+
+/// Writes the bundle of the keyring at `path`, and of the authority beside it.
+pub fn backup(context: &Context, path: &Path, args: &KeyBackup) -> Result<(), Failure> {
+    let keyring = keys::load(path)?.keyring;
+    if keyring.exported.is_none() {
+        return Err(Failure::usage("no shares exist that could open it").hint("first `pacsvault key export`"));
+    }
+    let root = match args.shares.as_slice() {
+        [] => keys::root_key(path)?,
+        files => keys::root_in(files, keyring.cluster)?,
+    };
+    let mut files = BTreeMap::from([(CA.to_owned(), read(&path.with_file_name(CA))?)]);
+    if Trust::parse(&files[CA], CA)?.cluster() != keyring.cluster {
+        return Err(Failure::usage(format!("the {CA} beside {} is of another cluster", shown(path))));
+    }
+    if path.with_file_name(CA_KEY).exists() {
+        Authority::open(path.parent().unwrap_or(Path::new("")))?;
+        files.insert(CA_KEY.to_owned(), read(&path.with_file_name(CA_KEY))?);
+    } else {
+        remark(format!(
+            "note: no {CA_KEY} lies beside the keyring. Whoever has it must keep it: new nodes need certificates"
+        ));
+    }
+    files.extend(args.repo.iter().map(|repo| (REPOSITORY.to_owned(), format!("{repo}\n"))));
+    match &args.password_file {
+        Some(file) => drop(files.insert(PASSWORD.to_owned(), read(file)?)),
+        None => remark("note: without --password-file the bundle opens no backup of content"),
+    }
+    for file in &args.with {
+        let name = file.file_name().and_then(|name| name.to_str()).unwrap_or_default();
+        if !is_name(name) || [KEYRING, ROOT_KEY].contains(&name) || files.insert(name.to_owned(), read(file)?).is_some()
+        {
+            let text = format!("{} needs a name of its own, of letters, digits, '-', '_' and '.'", shown(file));
+            return Err(Failure::usage(text));
+        }
+    }
+    let bundle = Bundle { keyring, files };
+    if args.out.exists() && cluster_of(&read(&args.out)?) != Some(bundle.keyring.cluster) {
+        return Err(Failure::usage(format!("{} is there, and is no bundle of this cluster", shown(&args.out))));
+    }
+    pacsvault_files::write(&args.out, bundle.close(&root)?.as_bytes(), 0o600, Taken::Replace)
+        .map_err(|error| Failure::file("write", &args.out, &error))?;
+    let names = names(&Bundle::open(&read(&args.out)?, &root)?);
+    context.out.either(&json!({"bundle": shown(&args.out), "files": names}), || {
+        format!(
+            "{} holds {}\nnext: give a copy to everybody who has a share. Keep none in the repository: it opens that",
+            shown(&args.out),
+            names.join(", ")
+        )
+    });
+    Ok(())
+}
+
+fn names(bundle: &Bundle) -> Vec<String> {
+    [KEYRING.to_owned()].into_iter().chain(bundle.files.keys().cloned()).collect()
+}
+
+/// Writes what the bundle at `path` holds into `dir`.
+pub fn restore(context: &Context, path: &Path, dir: &Path, shares: &[PathBuf]) -> Result<(), Failure> {
+    let text = fs::read_to_string(path).map_err(|error| Failure::file("read", path, &error))?;
+    let cluster = cluster_of(&text).ok_or_else(|| {
+        Failure::usage(format!("{} is no bundle of keys, or is damaged", shown(path)))
+            .hint("name the bundle first, then the shares")
+    })?;
+    let bundle = Bundle::open(&text, &keys::root_in(shares, cluster)?).map_err(|_| {
+        Failure::failed("PV-NOT-AUTHENTIC", format!("{} does not open: it is damaged", shown(path)))
+            .hint("take another copy")
+    })?;
+    let (keyring, names) = (dir.join(KEYRING), names(&bundle));
+    let is_other = |name: &&String| match bundle.files.get(*name) {
+        Some(text) => fs::read_to_string(dir.join(name)).ok().as_ref() != Some(text),
+        None => !Guarded::load(&keyring).is_ok_and(|there| there.keyring == bundle.keyring),
+    };
+    if let Some(name) = names.iter().filter(|name| dir.join(name).exists()).find(is_other) {
+        let text = format!("another {} is there already, and is never overwritten", shown(&dir.join(name)));
+        return Err(Failure::failed("PV-FILE", text).hint("choose an empty folder"));
+    }
+    DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(|error| Failure::file("make", dir, &error))?;
+    for (name, text) in bundle.files.iter().filter(|(name, _)| !dir.join(name).exists()) {
+        let (file, mode) = (dir.join(name), if name == CA { 0o644 } else { 0o600 });
+        pacsvault_files::write(&file, text.as_bytes(), mode, Taken::Keep)
+            .map_err(|error| Failure::file("write", &file, &error))?;
+    }
+    if !keyring.exists() {
+        Guarded { keyring: bundle.keyring, provider: None }.save(&keyring, Taken::Keep)?;
+    }
+    context.out.either(&json!({"cluster": cluster.to_string(), "dir": shown(dir), "files": names}), || {
+        format!("cluster {cluster}: {} in {}\nnext: docs/runbooks/bare-restore.md", names.join(", "), shown(dir))
+    });
+    Ok(())
+}
