@@ -15,7 +15,7 @@ const FILES: [&str; 5] = [
 /// Messages that people edit as TOML, or read in a backup.
 const EDITED: [&str; 7] = ["Policy", "Oidc", "Grant", "TenantPolicy", "RetentionRule", "Report", "ReportRecord"];
 /// Their fields that came after version 3 of commands.
-const LATER: &[&str] = &["TenantPolicy.trash_bytes_max"];
+const LATER: &[&str] = &["TenantPolicy.trash_bytes_max", "TenantPolicy.cold_after_s", "TenantPolicy.cold_profile"];
 
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo:rerun-if-changed=pacsvault");

@@ -31,11 +31,15 @@ use anyhow::{Context, bail, ensure};
 use futures::future::{join_all, ready};
 use pacsvault_consensus::{Options, Replica, TokioRuntime};
 use pacsvault_model::{
-    catalog::{COMMANDS_VERSION, Command, Outcome, Seal, StripeSeal, command::JoinNode, govern::Govern},
-    encryption::{Salt, content_bytes},
+    catalog::{
+        COMMANDS_VERSION, Command, Outcome, Seal, StripeSeal,
+        command::JoinNode,
+        govern::{Govern, past::Point},
+    },
+    encryption::Salt,
     ids::{
         ClusterId, Digest, Extent, Incarnation, InstanceId, LayoutVersion, NodeId, ObjectKey, ProfileName, ShardIndex,
-        SiteName, StripeIndex, VolumeId, WallMillis,
+        SiteName, StripeIndex, VersionNumber, VolumeId, WallMillis,
     },
     layout::{
         Contract, Failures, Profile,
@@ -296,10 +300,7 @@ impl Attempt {
             }
             stripes.push(stripe.seal(volumes));
         }
-        if stripes.iter().map(|stripe| content_bytes(stripe.stripe_bytes)).sum::<u64>() != object.size_bytes {
-            return Err("its stripes do not add up to its size");
-        }
-        Ok(Seal {
+        let seal = Seal {
             instance,
             key: label.key.clone(),
             size_bytes: object.size_bytes,
@@ -313,7 +314,8 @@ impl Attempt {
             encryption: object.encryption.clone(),
             strict: false,
             coordinator: object.coordinator.clone(),
-        })
+        };
+        if seal.adds_up() { Ok(seal) } else { Err("its stripes do not add up to its size") }
     }
 }
 
@@ -405,13 +407,11 @@ pub async fn rebuild(config: &Config, inventories: &[PathBuf], sure: bool) -> an
     identity.save(&Membership { node: FOUNDER, cluster, founding: Founding::Founder })?;
     println!("Done. Start this node, then the others: they join it by themselves, or by `pacsvault cluster join`.");
     println!(
-        "Lost with the old catalog: deletions of the last days, profiles of studies, drains. Look at `pacsvault ls`."
+        "Lost with the old catalog: deletions of the last days, profiles and tiers of studies, drains. Look at `pacsvault ls`."
     );
     Ok(())
 }
 
-/// Coordinator of content that was re-encoded by the leader.
-const REENCODED: &str = "repair";
 /// Id of the node that begins a cluster.
 const FOUNDER: NodeId = NodeId(1);
 
@@ -422,13 +422,22 @@ struct Tally {
     /// The same content as the version before.
     repeated: u64,
     left_out: BTreeMap<String, u64>,
-    /// Keys with content that was re-encoded, which looks younger than it is.
-    reencoded: BTreeSet<ObjectKey>,
+    /// Of each key: the last attempt that encrypted content, the version that has it, and the version that was sealed last. Attempts are
+    /// sealed in the order of their ids, by which what was re-encoded looks younger than it is.
+    newest: BTreeMap<ObjectKey, (InstanceId, VersionNumber, VersionNumber)>,
 }
 
 impl Tally {
     fn leave_out(&mut self, why: &str) {
         *self.left_out.entry(why.to_owned()).or_default() += 1;
+    }
+
+    /// Keys whose last version is not the one that was written last, with that one.
+    fn overtaken(&self) -> impl Iterator<Item = (&ObjectKey, VersionNumber)> {
+        self.newest
+            .iter()
+            .filter(|(_, (_, written, last))| written != last)
+            .map(|(key, (_, written, _))| (key, *written))
     }
 
     fn tell(&self) {
@@ -439,12 +448,12 @@ impl Tally {
         for (why, count) in self.left_out.iter().take(REASONS_MAX) {
             println!("{count} writes are left out: {why}");
         }
-        if !self.reencoded.is_empty() {
+        let mut reverted = self.overtaken().peekable();
+        if reverted.peek().is_some() {
             println!(
-                "{} objects were re-encoded. Where one has several versions, compare which is the newest now:",
-                self.reencoded.len()
+                "Re-encoding has changed the order of some versions. What was written last is current, under another number:"
             );
-            self.reencoded.iter().take(REASONS_MAX).for_each(|key| println!("  pacsvault head {key} --versions"));
+            reverted.take(REASONS_MAX).for_each(|(key, _)| println!("  pacsvault head {key} --versions"));
         }
     }
 }
@@ -470,6 +479,11 @@ impl Rebuilding {
         let mut batch: Vec<(Origin, Command)> = Vec::new();
         let (mut began, now) = (WallMillis(0), wall_now().0);
         let count = found.attempts.len();
+        let mut objects = found.attempts.values().filter_map(|attempt| attempt.last.as_ref());
+        if objects.any(|(_, object)| object.encryption.compressed.is_some()) {
+            // Earlier versions of commands know no such seal.
+            self.done(Command::Activate { version: COMMANDS_VERSION }).await?;
+        }
         for (at, (instance, attempt)) in found.attempts.iter().enumerate() {
             if instance.time().0 > now + WRITE_WINDOW_MILLIS {
                 tally.leave_out("the clock of whoever wrote it was more than a day ahead: it was refused");
@@ -502,9 +516,6 @@ impl Rebuilding {
             seal.profile_version = profiles.version_of(&seal.profile, seal.code).unwrap_or(1);
             // Never past now: the time of a catalog does not go back.
             self.clock.fetch_max(instance.time().0.min(now), Ordering::SeqCst);
-            if seal.coordinator == REENCODED {
-                tally.reencoded.insert(seal.key.clone());
-            }
             tenants.insert(seal.key.tenant.clone());
             let origin = Origin { on_behalf_of: seal.coordinator.clone(), ..own_origin() };
             batch.push((origin, Command::Seal(Box::new(seal))));
@@ -520,6 +531,9 @@ impl Rebuilding {
         }
         // Nobody knows what was held or retained: all is held until somebody has said it again.
         self.done(Command::Activate { version: COMMANDS_VERSION }).await?;
+        for (key, version) in tally.overtaken() {
+            self.done(Govern::Revert(key.clone(), Point::Version(version)).into()).await?;
+        }
         self.done(Govern::SetPolicy(Policy::first()).into()).await?;
         for tenant in tenants {
             self.done(Govern::Hold(Extent::all(&tenant), "recovered".to_owned(), bytes::Bytes::new()).into()).await?;
@@ -532,8 +546,13 @@ impl Rebuilding {
         while let Some((origin, _)) = batch.first() {
             let origin = origin.clone();
             let end = batch.iter().position(|(other, _)| *other != origin).unwrap_or(batch.len());
-            let commands = batch.drain(..end).map(|(_, command)| command).collect();
-            for outcome in self.propose(origin, commands).await? {
+            let commands: Vec<Command> = batch.drain(..end).map(|(_, command)| command).collect();
+            for (outcome, command) in self.propose(origin, commands.clone()).await?.into_iter().zip(&commands) {
+                if let (Outcome::Sealed { sealed, .. }, Command::Seal(seal)) = (&outcome, command) {
+                    let (attempt, version) = (seal.encryption.attempt, sealed.version);
+                    let known = tally.newest.entry(seal.key.clone()).or_insert((attempt, version, version));
+                    *known = if attempt >= known.0 { (attempt, version, version) } else { (known.0, known.1, version) };
+                }
                 match outcome {
                     Outcome::Sealed { first: true, .. } => tally.sealed += 1,
                     Outcome::Sealed { first: false, .. } => tally.repeated += 1,

@@ -256,6 +256,7 @@ pub async fn run(config: Config) -> anyhow::Result<End> {
     let share = Share::of(descriptors, opened.volumes.values().map(|own| own.capacity_bytes), CONNECTIONS_MAX);
     let pace = config.healing.clone();
     let node = Node::new(member.clone(), env.clone(), peer.clone(), registry, starter, opened.volumes, pace);
+    node.compress_with(keys.clone());
     node.watch(Arc::new(move || share.warning(CONNECTIONS_MAX).into_iter().collect()));
     let absent = opened.absent;
     node.watch(Arc::new(move || absent.clone()));

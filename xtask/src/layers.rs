@@ -39,8 +39,16 @@ const CRATES: &[Crate] = &[
     Crate { dir: "node/volume", name: "volume", may_use: &["model", "ports", "files"] },
     Crate { dir: "node/kv", name: "kv", may_use: &["model", "ports", "files"] },
     Crate { dir: "node/consensus", name: "consensus", may_use: &["model", "ports"] },
-    Crate { dir: "node/repair", name: "repair", may_use: &["model", "ports", "volume", "consensus", "coordinator"] },
-    Crate { dir: "node/service", name: "service", may_use: &["model", "ports", "volume", "consensus", "repair"] },
+    Crate {
+        dir: "node/repair",
+        name: "repair",
+        may_use: &["model", "ports", "keys", "volume", "consensus", "coordinator"],
+    },
+    Crate {
+        dir: "node/service",
+        name: "service",
+        may_use: &["model", "ports", "keys", "volume", "consensus", "repair"],
+    },
     Crate { dir: "node/search", name: "search", may_use: &["model", "ports", "keys", "dicom", "consensus"] },
     Crate { dir: "node/governance", name: "governance", may_use: &["model", "ports", "keys", "dicom", "consensus"] },
     Crate {

@@ -87,6 +87,7 @@ impl Cluster {
         });
         let name = member.name.clone();
         let node = Node::new(member, env.clone(), asks, registry, starter, volumes, self.scenario.pace.clone());
+        node.compress_with(keys());
         for volume in distrusted {
             self.sim.hit("volume distrusted that failed in an earlier life");
             node.distrust(volume, "a write or sync failed in an earlier life");

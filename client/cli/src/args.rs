@@ -9,6 +9,7 @@ mod measure;
 pub mod media;
 mod members;
 pub mod share;
+pub mod tier;
 mod values;
 
 use std::path::PathBuf;

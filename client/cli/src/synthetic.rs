@@ -1,7 +1,7 @@
 //! Synthetic studies: a CT series of a phantom and a large multi-frame, valid enough for any DICOM tool to open.
 //!
-//! **Invariants.** No real patient's data. The same [`Recipe`] gives the same bytes. Pixels are noisy on purpose, so that no
-//! layer can gain by compressing them.
+//! **Invariants.** No real patient's data. The same [`Recipe`] gives the same bytes. Pixels are noisy on purpose, so that they
+//! compress no better than those of a scanner.
 
 use std::{
     collections::BTreeMap,

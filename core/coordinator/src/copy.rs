@@ -16,16 +16,16 @@
 use std::sync::Arc;
 
 use pacsvault_model::{
-    catalog::{Command, Outcome, Rejection, Replace, SealedInstance},
-    ids::ProfileName,
-    layout::{Layout, Profile},
+    catalog::{Command, Outcome, Rejection, Replace, Seal, SealedInstance},
+    ids::{Digest, ProfileName},
+    layout::{Layout, Profile, profile::Code},
 };
 use pacsvault_ports::{
     BoxFuture,
     peer::{Class, Fault},
 };
 
-use crate::{Coordinator, Download, Upload, stripe::too_weak};
+use crate::{Coordinator, Download, Upload, form::Source, stripe::too_weak};
 
 /// What became of a re-encoding.
 #[derive(Debug, Clone)]
@@ -37,6 +37,14 @@ pub enum Recoded {
     Outdated,
     /// The catalog refused it; the version is as it was. Another try may do if the cluster changes.
     Refused(Rejection),
+    /// There was nothing to do.
+    Unchanged,
+}
+
+impl Recoded {
+    pub(crate) fn unknown(profile: &ProfileName) -> Self {
+        Self::Refused(Rejection::Unknown(format!("profile {profile}")))
+    }
 }
 
 /// Asked before so many bytes go on their way; returns when they may, or with the reason to give up.
@@ -45,6 +53,34 @@ pub type Pace<'a> = &'a (dyn Fn(u64) -> BoxFuture<'static, Result<(), Fault>> + 
 /// The pace of one that waits for nobody.
 pub fn at_once(_bytes: u64) -> BoxFuture<'static, Result<(), Fault>> {
     Box::pin(async { Ok(()) })
+}
+
+/// Writes all that is left of `download`, and waits until it is durable. Answers its seal, and the BLAKE3 of what it has passed on.
+pub(crate) async fn pour(
+    mut download: Download,
+    mut upload: Upload,
+    code: Code,
+    pace: Pace<'_>,
+) -> Result<(Seal, Digest), Fault> {
+    let mut hasher = blake3::Hasher::new();
+    while let Some(piece) = download.next().await {
+        let piece = piece?;
+        let written = (piece.len() * code.total()).div_ceil(code.data());
+        pace((piece.len() + written) as u64).await?;
+        hasher.update(&piece);
+        upload.write(piece).await?;
+    }
+    // Without this, a download at its end holds the memory of its last piece.
+    drop(download);
+    Ok((upload.complete().await?.0, Digest(*hasher.finalize().as_bytes())))
+}
+
+/// `None` when what was to be read is gone.
+pub(crate) fn unless_gone<T>(result: Result<T, Fault>) -> Result<Option<T>, Fault> {
+    match result {
+        Err(fault) if fault.class == Class::NotFound => Ok(None),
+        result => result.map(Some),
+    }
 }
 
 impl Coordinator {
@@ -68,29 +104,26 @@ impl Coordinator {
         profile: &ProfileName,
         pace: Pace<'_>,
     ) -> Result<Recoded, Fault> {
-        // The profile's newest version, not that of a layout from a moment ago: this write is long.
-        let layout = self.cluster.refresh_layout().await?;
-        let Some(code) = layout.profiles.get(profile).map(|profile| profile.code) else {
-            return Ok(Recoded::Refused(Rejection::Unknown(format!("profile {profile}"))));
-        };
-        let old = Arc::new(sealed.clone());
-        let mut upload = Upload::copy(self.clone(), old.clone(), profile.clone(), self.new_instance());
-        let mut download = Download::stored(self.cluster.clone(), old);
-        while let Some(piece) = download.next().await {
-            let piece = match piece {
-                Ok(piece) => piece,
-                Err(fault) if fault.class == Class::NotFound => return Ok(Recoded::Outdated),
-                Err(fault) => return Err(fault),
-            };
-            let written = (piece.len() * code.total()).div_ceil(code.data());
-            pace((piece.len() + written) as u64).await?;
-            upload.write(piece).await?;
-        }
-        // Without this, a download at its end holds the memory of its last piece.
-        drop(download);
-        let (seal, _) = upload.complete().await?;
-        let replace = Replace { seal, version: sealed.version, replaces: sealed.seal.instance };
-        self.replace(replace).await
+        let Some(code) = self.code_of(profile).await? else { return Ok(Recoded::unknown(profile)) };
+        let copied = self.copy(&Arc::new(sealed.clone()), (profile, code), pace).await;
+        let Some((seal, _)) = unless_gone(copied)? else { return Ok(Recoded::Outdated) };
+        self.replace(Replace { seal, version: sealed.version, replaces: sealed.seal.instance }).await
+    }
+
+    /// That of the profile's newest version, not that of a layout from a moment ago: this write is long.
+    pub(crate) async fn code_of(&self, profile: &ProfileName) -> Result<Option<Code>, Fault> {
+        Ok(self.cluster.refresh_layout().await?.profiles.get(profile).map(|profile| profile.code))
+    }
+
+    /// Writes the stored bytes again; answers as [`pour`].
+    pub(crate) async fn copy(
+        &self,
+        old: &Arc<SealedInstance>,
+        (profile, code): (&ProfileName, Code),
+        pace: Pace<'_>,
+    ) -> Result<(Seal, Digest), Fault> {
+        let upload = Upload::again(self.clone(), Source::Stored(old.clone()), profile.clone(), self.new_instance());
+        pour(Download::stored(self.cluster.clone(), old.clone()), upload, code, pace).await
     }
 
     /// Whether a strict write in this profile could keep its contract now, as far as this coordinator knows of volumes: to be
@@ -106,7 +139,7 @@ impl Coordinator {
         }
     }
 
-    async fn replace(&self, replace: Replace) -> Result<Recoded, Fault> {
+    pub(crate) async fn replace(&self, replace: Replace) -> Result<Recoded, Fault> {
         let outcomes = self.propose(vec![Command::Replace(Box::new(replace))]).await?;
         match outcomes.into_iter().next() {
             Some(Outcome::Sealed { sealed, .. }) if sealed.deleted.is_none() => {

@@ -10,7 +10,9 @@
 //!
 //! Repair, drains and re-encoding move shards under a reader. When a stripe cannot be read and a volume denies to have
 //! what the record says, or the layout changed, the record is looked up again and the download goes on at the same byte:
-//! with the new places, or with another instance of the same version, digest and size.
+//! with the new places, or with another instance of the same version, digest and size, compressed or not.
+//!
+//! A compressed stripe is fetched from its beginning, and expanded one block at a time as its reader takes them.
 
 use std::{collections::VecDeque, ops::Range, sync::Arc, time::Duration};
 
@@ -18,8 +20,7 @@ use bytes::Bytes;
 use futures::channel::oneshot;
 use pacsvault_keys::{ContentKey, Error};
 use pacsvault_model::{
-    catalog::SealedInstance,
-    encryption::content_bytes,
+    catalog::{Seal, SealedInstance},
     ids::{LayoutVersion, StripeIndex},
 };
 use pacsvault_ports::{
@@ -95,7 +96,7 @@ impl Download {
             return Err(Fault::new(Class::Reject, "PV-RANGE", text));
         }
         // Its keys prove all stripes; that they are so long, nobody has.
-        if sealed.seal.stripes.iter().map(|stripe| content_bytes(stripe.stripe_bytes)).sum::<u64>() != size {
+        if !sealed.seal.adds_up() {
             return Err(Error::Refused.into());
         }
         let end = len_bytes.map_or(size, |len| size.min(offset_bytes.saturating_add(len)));
@@ -127,6 +128,11 @@ impl Download {
         download
     }
 
+    /// Reads these very shards or fails, whatever the catalog has in their place.
+    pub(crate) fn without_renewal(self) -> Self {
+        Self { renewals: RENEWALS_MAX, ..self }
+    }
+
     /// What is being read.
     pub fn sealed(&self) -> &SealedInstance {
         &self.sealed
@@ -140,20 +146,16 @@ impl Download {
     /// The next bytes in order; `None` at the end. After an error the download is over.
     pub async fn next(&mut self) -> Option<Result<Bytes, Fault>> {
         loop {
-            if let Some(piece) = self.take_piece() {
-                self.fetch_ahead();
-                match self.open(piece) {
-                    // A part of a frame, whose rest comes next.
-                    Ok(piece) if piece.is_empty() => continue,
-                    Ok(piece) => {
-                        self.position += piece.len() as u64;
-                        return Some(Ok(piece));
-                    }
-                    Err(error) => {
-                        let fault = Fault::from(error);
-                        let message = format!("{} cannot be read: {fault}", self.sealed.seal.key);
-                        return Some(Err(self.end(Fault { message, ..fault })));
-                    }
+            match self.take_content() {
+                Ok(Some(piece)) => {
+                    self.position += piece.len() as u64;
+                    return Some(Ok(piece));
+                }
+                Ok(None) => {}
+                Err(error) => {
+                    let fault = Fault::from(error);
+                    let message = format!("{} cannot be read: {fault}", self.sealed.seal.key);
+                    return Some(Err(self.end(Fault { message, ..fault })));
                 }
             }
             if self.ahead.is_empty()
@@ -213,12 +215,31 @@ impl Download {
         Some(piece)
     }
 
-    /// What was asked for of the next stored bytes.
-    fn open(&mut self, piece: Bytes) -> Result<Bytes, Error> {
-        let Some(opener) = &mut self.opener else { return Ok(piece) };
-        let mut content = opener.open(&self.sealed.seal, piece)?;
-        content.truncate(usize::try_from(self.range.end - self.position).unwrap_or(usize::MAX));
-        Ok(content.into())
+    /// What was asked for of the next bytes that were fetched; `None` when more must be fetched, or all was given.
+    fn take_content(&mut self) -> Result<Option<Bytes>, Error> {
+        while self.position < self.range.end {
+            let mut content = match self.opener.as_mut().map_or(Ok(None), Opener::expanded)? {
+                Some(content) => content,
+                None => {
+                    let Some(piece) = self.take_piece() else {
+                        // Blocks that have less than their stripe should.
+                        let is_short = self.todo.is_empty() && self.ahead.is_empty();
+                        return if is_short { Err(Error::Refused) } else { Ok(None) };
+                    };
+                    self.fetch_ahead();
+                    let Some(opener) = &mut self.opener else { return Ok(Some(piece)) };
+                    opener.open(&self.sealed.seal, piece)?
+                }
+            };
+            content.truncate(usize::try_from(self.range.end - self.position).unwrap_or(usize::MAX));
+            // Else it was a part of a frame or of a block, whose rest comes next.
+            if !content.is_empty() {
+                return Ok(Some(content.into()));
+            }
+        }
+        // A compressed stripe may go on behind the range.
+        self.stop();
+        Ok(None)
     }
 
     /// Looks the instance up again and continues where the last piece ended, if that may help.
@@ -231,6 +252,9 @@ impl Download {
         }
         self.renewals += 1;
         match self.cluster.renewed(&self.sealed, self.freshness).await {
+            Ok(Some(sealed)) if self.opener.is_none() && !is_stored_alike(&sealed.seal, &self.sealed.seal) => {
+                Err(Fault::new(Class::NotFound, "PV-NOT-FOUND", "it was compressed or expanded meanwhile"))
+            }
             Ok(Some(sealed)) => {
                 pacsvault_model::sometimes!("recovery: reader found moved shards where they are now");
                 tracing::info!(instance = %sealed.seal.instance, "shards were moved; reading on from their new places");
@@ -248,29 +272,39 @@ impl Download {
     fn restart(&mut self) {
         self.ahead.clear();
         self.todo.clear();
-        let (mut start, rest) = (0, self.position..self.range.end);
-        for (stripe, index) in self.sealed.seal.stripes.iter().zip((0_u32..).map(StripeIndex)) {
-            let length = if self.opener.is_some() { content_bytes(stripe.stripe_bytes) } else { stripe.stripe_bytes };
-            let (from, to) = (rest.start.max(start), rest.end.min(start + length));
-            if from < to {
-                let wanted = from - start..to - start;
-                match &mut self.opener {
-                    Some(opener) if self.todo.is_empty() => opener.restart(index, wanted.start),
-                    _ => {}
-                }
-                let is_opened = self.opener.is_some();
-                let wanted = if is_opened { frames_of(wanted, stripe.stripe_bytes) } else { wanted };
-                self.todo.push_back((index, wanted));
+        let (seal, mut stored, rest) = (&self.sealed.seal, 0..0, self.position..self.range.end);
+        for ((stripe, content), index) in seal.stripes.iter().zip(seal.content_ranges()).zip((0_u32..).map(StripeIndex))
+        {
+            stored = stored.end..stored.end + stripe.stripe_bytes;
+            let has = if self.opener.is_some() { &content } else { &stored };
+            let (from, to) = (rest.start.max(has.start), rest.end.min(has.end));
+            if from >= to {
+                continue;
             }
-            start += length;
+            let mut wanted = from - has.start..to - has.start;
+            if let Some(opener) = &mut self.opener {
+                if self.todo.is_empty() {
+                    opener.restart(seal, index, wanted.start);
+                }
+                // Where its blocks lie, only they tell.
+                let is_compressed = seal.encryption.compressed.is_some();
+                wanted = if is_compressed { 0..stripe.stripe_bytes } else { frames_of(wanted, stripe.stripe_bytes) };
+            }
+            self.todo.push_back((index, wanted));
         }
     }
 
     fn end(&mut self, fault: Fault) -> Fault {
+        self.stop();
+        fault
+    }
+
+    /// Nothing more comes.
+    fn stop(&mut self) {
+        self.position = self.range.end;
         self.todo.clear();
         self.ahead.clear();
         self.present = None;
-        fault
     }
 
     /// The next part to fetch: a whole stripe, or for a slow reader as much of one shard as it is given at once.
@@ -328,6 +362,11 @@ impl Download {
         })));
         self.ahead.push_back(fetched);
     }
+}
+
+/// Whether two encodings of one content have the same stored bytes: salts follow from what they encrypt.
+fn is_stored_alike(one: &Seal, other: &Seal) -> bool {
+    one.stripes.iter().map(|stripe| stripe.salt).eq(other.stripes.iter().map(|stripe| stripe.salt))
 }
 
 /// Part of a stripe, fetched at once.

@@ -20,9 +20,11 @@
 
 mod ask;
 mod cluster;
+pub mod compress;
 mod copy;
 mod distance;
 mod fetch;
+mod form;
 mod get;
 mod lookup;
 mod memory;
@@ -30,6 +32,7 @@ mod opener;
 mod own;
 mod put;
 pub mod repeat;
+mod retier;
 mod rewrap;
 mod router;
 mod shards;
@@ -60,6 +63,7 @@ use pacsvault_ports::{
 pub use ask::NO_LEADER;
 use cluster::Cluster;
 pub use copy::{Pace, Recoded, at_once};
+pub use form::Packing;
 pub use get::Download;
 pub use put::Upload;
 pub use rewrap::follow_rotation;

@@ -13,6 +13,8 @@ use pacsvault_model::{
     ids::StripeIndex,
 };
 
+use crate::compress::Expander;
+
 /// Content bytes of a whole frame.
 const CONTENT_BYTES: u64 = FRAME_BYTES - TAG_BYTES;
 
@@ -28,6 +30,8 @@ pub struct Opener {
     begun: Vec<u8>,
     /// Content that was not asked for, in front of what was.
     skip: usize,
+    /// Takes what was opened, if that is compressed.
+    expander: Option<Expander>,
 }
 
 /// The frames of a stripe of `stored` bytes that hold this content of it, as a range of stored bytes.
@@ -39,17 +43,29 @@ pub fn frames_of(content: Range<u64>, stored: u64) -> Range<u64> {
 impl Opener {
     /// For content with this key.
     pub fn new(key: ContentKey) -> Self {
-        Self { key, stripe: StripeIndex(0), stripe_key: None, at: 0, begun: Vec::new(), skip: 0 }
+        Self { key, stripe: StripeIndex(0), stripe_key: None, at: 0, begun: Vec::new(), skip: 0, expander: None }
     }
 
-    /// What comes next begins with the frame that has byte `at` of the content of this stripe. What is before it is left out.
-    pub fn restart(&mut self, stripe: StripeIndex, at: u64) {
+    /// What comes next begins with the frame that has byte `at` of the content of this stripe; if that is compressed, with its first
+    /// frame. What is before that byte is left out.
+    pub fn restart(&mut self, seal: &Seal, stripe: StripeIndex, at: u64) {
+        self.expander =
+            seal.encryption.compressed.map(|_| Expander::skipping(usize::try_from(at).unwrap_or(usize::MAX)));
+        let at = if self.expander.is_some() { 0 } else { at };
         (self.stripe, self.stripe_key, self.at) = (stripe, None, at / CONTENT_BYTES * FRAME_BYTES);
         self.skip = usize::try_from(at % CONTENT_BYTES).unwrap_or_default();
         self.begun.clear();
     }
 
-    /// The content of all frames that end within `bytes`; perhaps of none.
+    /// The next content of compressed frames that were opened.
+    ///
+    /// # Errors
+    /// As [`Opener::open`].
+    pub fn expanded(&mut self) -> Result<Option<Vec<u8>>, Error> {
+        self.expander.as_mut().map_or(Ok(None), Expander::pop)
+    }
+
+    /// The content of all frames that end within `bytes`; perhaps of none. What is compressed comes from [`Opener::expanded`] instead.
     ///
     /// # Errors
     /// [`Error::Refused`]: believe nothing of this content.
@@ -66,7 +82,13 @@ impl Opener {
                 self.begun.extend_from_slice(&part);
                 break;
             }
-            let stripe_key = self.stripe_key.get_or_insert_with(|| key.stripe(self.stripe, &stripe.salt));
+            let stripe_key = self.stripe_key.get_or_insert_with(|| match seal.encryption.compressed {
+                None => key.stripe(self.stripe, &stripe.salt),
+                Some(_) => {
+                    let content = seal.content_ranges().nth(self.stripe.0 as usize).unwrap_or_default();
+                    key.compressed_stripe(self.stripe, &stripe.salt, content)
+                }
+            });
             let ends_stripe = end == stripe.stripe_bytes;
             let is_last = ends_stripe && self.stripe.0 as usize + 1 == seal.stripes.len();
             let number = u32::try_from(number).map_err(|_| Error::Refused)?;
@@ -80,6 +102,10 @@ impl Opener {
             if ends_stripe {
                 (self.stripe, self.stripe_key, self.at) = (StripeIndex(self.stripe.0 + 1), None, 0);
             }
+        }
+        if let Some(expander) = &mut self.expander {
+            expander.push(&content);
+            return Ok(Vec::new());
         }
         let skipped = self.skip.min(content.len());
         self.skip -= skipped;

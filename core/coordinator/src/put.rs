@@ -14,11 +14,10 @@ use pacsvault_keys::Writing;
 use pacsvault_model::{
     catalog::{Command, Outcome, Rejection, Seal, SealedInstance, StripeSeal},
     codec::Coder,
-    encryption::{Encryption, Salt, content_bytes},
-    ids::{Digest, InstanceId, ObjectKey, ProfileName, StripeIndex},
+    encryption::Encryption,
+    ids::{Digest, InstanceId, ProfileName, StripeIndex},
     layout::{Layout, Profile, profile::Code, survival::covers},
     limits::{MEDIA_TYPE_BYTES_MAX, STRIPES_MAX},
-    merkle,
     shard::{Label, ObjectLabel},
 };
 use pacsvault_ports::{
@@ -30,6 +29,7 @@ use pacsvault_ports::{
 use crate::{
     Coordinator, PutHeader, Stored,
     ask::in_doubt,
+    form::{Form, Source},
     memory::{Step, Ticket, WriteHold, room_for},
     rejected,
     stripe::{self, Demand, Prepared, Written},
@@ -58,23 +58,12 @@ pub struct Filling {
     since: Option<MonoTime>,
 }
 
-/// What is written.
-#[derive(Clone)]
-enum Form {
-    /// Content, which is encrypted with this.
-    Content(Arc<Writing>),
-    /// What is stored already, as it is, to be coded otherwise. It was coded by this coder before.
-    Stored(Arc<SealedInstance>, Coder),
-}
-
 /// All that was decided before the first byte.
 #[derive(Clone)]
 struct Plan {
     profile: Arc<Profile>,
     coder: Coder,
     form: Form,
-    /// Bytes given that fill a stripe.
-    stripe_bytes: usize,
 }
 
 /// A write in progress.
@@ -83,7 +72,7 @@ pub struct Upload {
     header: PutHeader,
     instance: InstanceId,
     /// Where it comes from another encoding.
-    copied: Option<Arc<SealedInstance>>,
+    copied: Option<Source>,
     plan: Option<Plan>,
     /// How the catalog will recognise the content, and what it says of its encryption; known with the last stripe.
     described: Option<(Digest, Encryption)>,
@@ -119,18 +108,17 @@ impl Upload {
         }
     }
 
-    /// Gives what is stored another encoding. It takes the stored bytes as they are, from the first to the last.
-    pub(crate) fn copy(
-        coordinator: Coordinator,
-        old: Arc<SealedInstance>,
-        profile: ProfileName,
-        instance: InstanceId,
-    ) -> Self {
+    /// Gives what is stored another encoding.
+    pub(crate) fn again(coordinator: Coordinator, source: Source, profile: ProfileName, instance: InstanceId) -> Self {
+        let (old, size_bytes, digest) = match &source {
+            Source::Stored(old) => (old, old.seal.stripes.iter().map(|stripe| stripe.stripe_bytes).sum(), None),
+            Source::Opened { old, digest, .. } => (old, old.seal.size_bytes, Some(*digest)),
+        };
         let mut header = PutHeader::new(old.seal.key.clone(), old.seal.media_type.clone());
         header.profile = Some(profile);
         header.strict = true;
-        header.declared_size_bytes = Some(old.seal.stripes.iter().map(|stripe| stripe.stripe_bytes).sum());
-        Self { copied: Some(old), ..Self::new(coordinator, header, instance) }
+        (header.declared_size_bytes, header.declared_digest) = (Some(size_bytes), digest);
+        Self { copied: Some(source), ..Self::new(coordinator, header, instance) }
     }
 
     /// The attempt's id.
@@ -181,13 +169,14 @@ impl Upload {
             let text = format!("the content is longer than the {declared} bytes declared; nothing was stored");
             return Err(Fault::new(Class::Reject, "PV-SIZE-MISMATCH", text));
         }
-        let Plan { profile, stripe_bytes, .. } = self.plan().await?;
-        let code = profile.code;
+        let Plan { profile, form, .. } = self.plan().await?;
+        let (code, stored_max) = (profile.code, self.coordinator.cluster.options.stripe_bytes);
         while !bytes.is_empty() {
-            if self.filling.content.len() == stripe_bytes {
+            if self.filling.content.len() == form.cut(self.next_stripe, stored_max) {
                 let full = std::mem::take(&mut self.filling.content).freeze();
                 self.send_stripe(full, false).await?;
             }
+            let stripe_bytes = form.cut(self.next_stripe, stored_max);
             let room = stripe_bytes - self.filling.content.len();
             let taken = bytes.split_to(room.min(bytes.len()));
             let all_came =
@@ -310,10 +299,7 @@ impl Upload {
 
     async fn seal_of(&mut self, stripes: Vec<StripeSeal>, layout: &Layout) -> Result<Seal, Fault> {
         let Plan { profile, form, .. } = self.plan().await?;
-        let (key, size_bytes) = match &form {
-            Form::Content(writing) => (writing.catalog_key().clone(), self.size_bytes),
-            Form::Stored(old, _) => (old.seal.key.clone(), old.seal.size_bytes),
-        };
+        let (key, size_bytes) = (form.key().clone(), form.size_bytes(self.size_bytes));
         let (content_id, encryption) = self.described.take().expect("the last stripe was sent");
         Ok(Seal {
             instance: self.instance,
@@ -356,17 +342,11 @@ impl Upload {
             )
         })?;
         let cluster = &self.coordinator.cluster;
-        let (form, stripe_bytes) = match &self.copied {
-            None => (Form::Content(Arc::new(self.encrypting()?)), content_bytes(cluster.options.stripe_bytes)),
-            // Cut as it was, for each stripe has a key of its own.
-            Some(old) => {
-                let first = old.seal.stripes.first().map_or(0, |stripe| stripe.stripe_bytes);
-                (Form::Stored(old.clone(), cluster.coder(old.seal.code)), first)
-            }
+        let form = match &self.copied {
+            None => Form::Content(Arc::new(self.encrypting()?)),
+            Some(source) => source.form(cluster),
         };
-        let coder = cluster.coder(profile.code);
-        let stripe_bytes = usize::try_from(stripe_bytes).unwrap_or(usize::MAX);
-        let plan = Plan { profile: Arc::new(profile), coder, form, stripe_bytes };
+        let plan = Plan { coder: cluster.coder(profile.code), profile: Arc::new(profile), form };
         self.plan = Some(plan.clone());
         Ok(plan)
     }
@@ -394,10 +374,7 @@ impl Upload {
         self.next_stripe += 1;
         let hold = Arc::new(std::mem::take(&mut self.filling).hold);
         let whole = is_last.then(|| Whole {
-            size_bytes: match &form {
-                Form::Content(_) => self.size_bytes,
-                Form::Stored(old, _) => old.seal.size_bytes,
-            },
+            size_bytes: form.size_bytes(self.size_bytes),
             profile: profile.clone(),
             media_type: self.header.media_type.clone(),
             coordinator: self.coordinator.signer.name(),
@@ -460,52 +437,6 @@ async fn written(stripe: oneshot::Receiver<Persisted>) -> Persisted {
     stripe
         .await
         .map_err(|_| Fault::new(Class::Retry, "PV-STOPPING", "this process is stopping; write again elsewhere"))?
-}
-
-/// A stripe as it goes to the volumes, not yet coded.
-struct Encrypted {
-    bytes: Bytes,
-    salt: Salt,
-    /// Of the content up to the end of this stripe.
-    described: (Digest, Encryption),
-}
-
-impl Form {
-    /// The key under which the catalog has it.
-    fn key(&self) -> &ObjectKey {
-        match self {
-            Self::Content(writing) => writing.catalog_key(),
-            Self::Stored(old, _) => &old.seal.key,
-        }
-    }
-
-    /// The next stripe. `hasher` has seen all content before it.
-    fn stored(
-        &self,
-        stripe: StripeIndex,
-        hasher: &mut blake3::Hasher,
-        content: Bytes,
-        is_last: bool,
-    ) -> Result<Encrypted, Fault> {
-        match self {
-            Self::Content(writing) => {
-                hasher.update(&content);
-                let so_far = Digest(*hasher.finalize().as_bytes());
-                let salt = writing.content.salt(&so_far, content.len());
-                let bytes = writing.content.stripe(stripe, &salt).encrypt(&content, is_last).into();
-                Ok(Encrypted { bytes, salt, described: writing.describe(so_far) })
-            }
-            Self::Stored(old, coder) => {
-                let seal = &old.seal;
-                let (known, bug) = (seal.stripes.get(stripe.0 as usize), |why| Fault::new(Class::Bug, "PV-BUG", why));
-                let shards = coder.encode(content.clone()).map_err(|error| bug(error.to_string()))?;
-                let digests: Vec<Digest> = shards.iter().map(|shard| Digest::of(shard)).collect();
-                let same = known.filter(|known| known.shard_root == merkle::root(&digests));
-                let salt = same.ok_or_else(|| bug(format!("stripe {stripe} of {} reads otherwise", seal.key)))?.salt;
-                Ok(Encrypted { bytes: content, salt, described: (seal.content_id, seal.encryption.clone()) })
-            }
-        }
-    }
 }
 
 /// What the last stripe says of the whole.

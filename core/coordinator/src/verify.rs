@@ -10,7 +10,7 @@ use pacsvault_model::{
 };
 use pacsvault_ports::peer::{Class, Fault};
 
-use crate::{cluster::Cluster, fetch::Question, lookup::RENEWALS_MAX};
+use crate::{Pace, cluster::Cluster, fetch::Question, lookup::RENEWALS_MAX};
 
 /// Shards read at once by one verification: bounded so that it never crowds out clients.
 const READS_AT_ONCE: usize = 4;
@@ -74,6 +74,20 @@ pub async fn verify(cluster: &Arc<Cluster>, sealed: &SealedInstance) -> Result<V
         held = renewed;
     }
     Ok(checked.into_iter().map(|(check, _)| check).collect())
+}
+
+/// The same of an encoding that the catalog does not name, stripe by stripe at this pace. Nothing is looked up: that would find another.
+pub async fn verify_unsealed(
+    cluster: &Arc<Cluster>,
+    sealed: &Arc<SealedInstance>,
+    pace: Pace<'_>,
+) -> Result<Vec<ShardCheck>, Fault> {
+    let (code, all, mut checked) = (sealed.seal.code, places(sealed), Vec::new());
+    for (stripe, places) in sealed.seal.stripes.iter().zip(all.chunks(code.total())) {
+        pace(code.shard_bytes(stripe.stripe_bytes) * code.total() as u64).await?;
+        checked.extend(check_all(cluster, places.to_vec(), sealed).await?.into_iter().map(|(check, _)| check));
+    }
+    Ok(checked)
 }
 
 /// Where the record says that one shard is.

@@ -14,6 +14,8 @@
 //! - A frame opens only at its place, whole, and as the last one only if it is that. So no byte leaves of content that was changed,
 //!   reordered, spliced or cut off.
 
+use std::ops::Range;
+
 use aws_lc_rs::aead::{Aad, LessSafeKey, NONCE_LEN, Nonce};
 use pacsvault_model::{
     encryption::{FRAME_BYTES, Salt, TAG_BYTES, stored_bytes},
@@ -44,6 +46,14 @@ impl ContentKey {
     pub fn stripe(&self, stripe: StripeIndex, salt: &Salt) -> StripeKey {
         let data = [&stripe.0.to_be_bytes()[..], salt].concat();
         StripeKey(cipher(&self.0.derive("stripe", &data)))
+    }
+
+    /// The key of a stripe that has these bytes of the content, compressed. Its salt is made of the BLAKE3 and the length of its blocks.
+    /// So it never opens as plain content, nor at another place or with another length.
+    pub fn compressed_stripe(&self, stripe: StripeIndex, salt: &Salt, content: Range<u64>) -> StripeKey {
+        let data =
+            [&stripe.0.to_be_bytes()[..], salt, &content.start.to_be_bytes(), &content.end.to_be_bytes()].concat();
+        StripeKey(cipher(&self.0.derive("compressed stripe", &data)))
     }
 }
 

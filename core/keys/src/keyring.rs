@@ -362,6 +362,7 @@ impl Writing {
             details: encrypt(&self.content.0.derive("details", &[]), &[], &text).into(),
             study: self.study.clone(),
             series: self.series.clone(),
+            compressed: None,
         };
         (content_id(&self.names, &self.key, digest), encryption)
     }

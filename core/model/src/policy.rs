@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use prost::Message;
 
 use crate::catalog::govern::{GOVERNANCE_VERSION, HISTORY_VERSION};
-use crate::ids::{NodeName, Tenant};
+use crate::ids::{NodeName, ProfileName, Tenant};
 use crate::origin::{ON_BEHALF_OF_BYTES_MAX, Principal};
 use crate::wire::{Invalid, Parsed, text, v1};
 
@@ -209,6 +209,8 @@ impl Policy {
     /// The version of commands that is needed to read all that it says.
     pub fn commands_version(&self) -> u32 {
         let is_new = self.0.tenants.iter().any(|own| own.trash_bytes_max.is_some());
+        let is_new =
+            is_new || self.0.tenants.iter().any(|own| own.cold_after_s.is_some() || own.cold_profile.is_some());
         if is_new || self.names_backups() { HISTORY_VERSION } else { GOVERNANCE_VERSION }
     }
 
@@ -240,6 +242,16 @@ impl Policy {
             deletions_per_hour_max: own.and_then(|own| own.deletions_per_hour_max).unwrap_or(deletions).into(),
             rules: own.map_or(&[], |own| &own.rules),
         }
+    }
+
+    /// For how long nobody must have used a study of `tenant` before it goes cold; `None`: none does by itself.
+    pub fn cold_after_ms(&self, tenant: &str) -> Option<u64> {
+        Some(u64::from(self.0.tenants.iter().find(|own| own.name == tenant)?.cold_after_s?) * 1_000)
+    }
+
+    /// The profile of the cold studies of `tenant`; `None`: the cluster's default.
+    pub fn cold_profile(&self, tenant: &str) -> Option<ProfileName> {
+        self.0.tenants.iter().find(|own| own.name == tenant)?.cold_profile.as_ref()?.parse().ok()
     }
 
     /// Whether `subject` may do nothing.
@@ -365,6 +377,10 @@ fn check_grant(grant: &v1::Grant, kinds: &[&str]) -> Parsed<()> {
 
 fn check_tenant(tenant: &v1::TenantPolicy) -> Parsed<()> {
     text::<Tenant>("tenants.name", &tenant.name)?;
+    ensure(tenant.cold_after_s != Some(0), "tenants.cold_after_s", || {
+        "must be 1 or more; leave it out for never".to_owned()
+    })?;
+    tenant.cold_profile.iter().try_for_each(|name| text::<ProfileName>("tenants.cold_profile", name).map(drop))?;
     let mut seen = BTreeSet::new();
     tenant.rules.iter().try_for_each(|rule| {
         check_label("rules.name", &rule.name)?;

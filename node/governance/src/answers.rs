@@ -7,7 +7,7 @@ use futures::future::join_all;
 use pacsvault_model::{
     catalog::{
         View,
-        govern::{Accessed, Govern, approval, keep, past, recovery, report, trash},
+        govern::{Accessed, Govern, approval, keep, past, recovery, report, tier, trash},
         query,
     },
     ids::{Extent, ShardIndex, StripeIndex, Tenant, VolumeId, WallMillis},
@@ -82,6 +82,7 @@ impl Asking<'_> {
                 trash_s,
                 reports,
                 tenants,
+                tier: Some(tier::sums(view, Some(&tenant))?),
             })
         });
         reply.await
@@ -267,6 +268,8 @@ fn standing(view: &dyn View, policy: &Policy, extent: &Extent) -> Result<v1::Sta
     Ok(v1::Standing {
         extent: extent.to_string(),
         objects: keep::objects_in(view, extent)?,
+        tier: Some(tier::record(view, extent)?),
+        pinned_profile: tier::pinned(view, extent)?.map(|name| name.to_string()).unwrap_or_default(),
         kept: keep::kept(view, policy, extent)?.map(|why| why.to_string()).unwrap_or_default(),
         holds: keep::holds_on(view, extent)?,
         mixed: retention.patients.len() + retention.former.len() > 1,

@@ -6,7 +6,7 @@ use pacsvault_model::{
     catalog::{
         Command, Outcome, Rejection, Seal,
         command::{Rewrap, Wrapped},
-        govern::{Govern, approval, recovery::Step},
+        govern::{Govern, approval, recovery, tier::Step},
         query,
     },
     documents::{CORRECTION, correction_of, is_disposable},
@@ -49,6 +49,8 @@ fn source(command: &Command) -> Source {
         Govern::Share(_) => Source::Node,
         Govern::Unshare(..) => Source::Anybody,
         Govern::Tick(..) => Source::Nobody,
+        Govern::Tier(_, Step::Freeze | Step::Recall) => Source::Anybody,
+        Govern::Tier(_, Step::Cool | Step::Arrive(..)) => Source::Nobody,
     }
 }
 
@@ -139,10 +141,14 @@ impl Asking<'_> {
                 Govern::Restore(extent) => (Need::CURATE.to("restore"), Some(extent.clone())),
                 Govern::Revert(key, _) => (Need::CURATE.to("restore"), Some(Extent::of(key))),
                 Govern::Purge(extent) => (Need::CONTROL.to("purge"), Some(extent.clone())),
+                Govern::Tier(study, Step::Freeze) => (Need::OPERATE.to("tier"), Some(study.clone())),
+                Govern::Tier(study, Step::Recall) => {
+                    (Need::of("tier", &["reader", "curator", "operator"]), Some(study.clone()))
+                }
                 Govern::Resume(tenant) => (Need::CONTROL.to("resume-deleting"), Some(Extent::all(tenant))),
                 Govern::Unshare(study, _) => (Need::CURATE.to("unshare"), Some(study.clone())),
                 Govern::Recover(step) => {
-                    if let Step::End(policy) = step {
+                    if let recovery::Step::End(policy) = step {
                         policy.message().tenants.iter().try_for_each(|tenant| rules::check(&tenant.rules))?;
                     }
                     (Need::CONTROL.to("recover"), None)

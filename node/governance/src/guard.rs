@@ -10,7 +10,7 @@ use pacsvault_model::{
     catalog::{
         Rejection,
         command::Attribute,
-        govern::{Accessed, Govern, HISTORY_VERSION, access, keep, log},
+        govern::{Accessed, Govern, HISTORY_VERSION, access, keep, log, tier},
     },
     ids::{Collection, Digest, Extent, Tenant, Uid},
     origin::{Origin, Principal},
@@ -337,6 +337,11 @@ impl Asking<'_> {
         if is_upgrading
             || log::unrecorded(governance.view()?.as_ref(), &origin, &accessed, governance.now()?)?.is_empty()
         {
+            // The study went cold since that record. The read does not depend on its recall.
+            if !is_upgrading && tier::recalls(governance.view()?.as_ref(), &origin, &accessed)? {
+                let recall = Box::pin(governance.propose(origin, vec![Govern::Record(accessed).into()]));
+                let _ = timeout(governance.parts.env.as_ref(), REFUSE_WITHIN, recall).await;
+            }
             return Ok(());
         }
         Box::pin(governance.propose(origin, vec![Govern::Record(accessed).into()])).await.map_err(|fault| {

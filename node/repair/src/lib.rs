@@ -3,7 +3,7 @@
 //! Every node has one [`Healer`]. It tells the leader that it lives, and carries out tasks for it ([`worker`], at the pace
 //! that its [`governor`] allows). On the node that leads it also listens to the others and leads the repair ([`leader`]): it
 //! surveys the catalog, plans by what is closest to loss ([`pass`]), and hands out tasks ([`task_queue`]). In the background it
-//! gives studies the profile that is wanted for them ([`recode`]).
+//! gives studies the profile that is wanted for them ([`recode`]), and moves them to the cold tier and back (`tier`).
 //!
 //! [`Upkeep`] looks after the node's own volumes: it proves what they hold, compares it with the catalog, gets space back and
 //! tells the log of damage, which is then work for the others.
@@ -34,6 +34,7 @@ pub mod scrub_note;
 mod settle;
 pub mod task_queue;
 mod telemetry;
+mod tier;
 pub mod upkeep;
 mod wanted;
 pub mod worker;
@@ -44,6 +45,7 @@ use std::{
 };
 
 use pacsvault_consensus::Replica;
+use pacsvault_keys::Keys;
 use pacsvault_model::{
     health::{Pace, Task, report::Done},
     ids::{Incarnation, NodeName, SiteName, WallMillis},
@@ -86,6 +88,8 @@ pub struct Parts {
     pub incarnation: Incarnation,
     /// Timings and limits.
     pub pace: Pace,
+    /// Only to compress and expand what changes its tier. All else needs none.
+    pub keys: Arc<Keys>,
 }
 
 /// Tasks that ended: which flight, and how.
@@ -102,6 +106,8 @@ pub struct Healer {
     flights: AtomicU64,
     /// Why re-encoding waits.
     recoding: Mutex<Vec<String>>,
+    /// Why changes of tier wait.
+    tiering: Mutex<Vec<String>>,
     wake: tokio::sync::Notify,
 }
 
@@ -110,7 +116,8 @@ impl Healer {
     pub fn new(parts: Parts) -> Arc<Self> {
         let own = Target { address: parts.address.clone(), name: Some(parts.name.clone()) };
         let (env, peer, replica) = (parts.env.clone(), parts.peer.clone(), parts.replica.clone());
-        let worker = Worker::new(env, peer, replica, own, parts.site.clone(), parts.pace.repair_rate);
+        let worker =
+            Worker::new(env, peer, replica, own, parts.site.clone(), parts.pace.repair_rate, parts.keys.clone());
         Arc::new(Self {
             began: parts.env.wall(),
             parts,
@@ -119,6 +126,7 @@ impl Healer {
             ended: Mutex::default(),
             flights: AtomicU64::new(0),
             recoding: Mutex::default(),
+            tiering: Mutex::default(),
             wake: tokio::sync::Notify::new(),
         })
     }

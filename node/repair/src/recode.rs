@@ -35,15 +35,15 @@ use crate::{
     Healer,
     governor::Urgency,
     leader::{stopping, unreadable},
-    telemetry,
+    telemetry, tier,
     wanted::{Wanted, read_rows},
 };
 
 /// Versions re-encoded at once. Each holds up to six stripes; the worker's coordinator has room to read for both and for all
 /// tasks of repair besides, so that none waits there while it holds bytes.
-const PARALLEL: usize = 2;
+pub(crate) const PARALLEL: usize = 2;
 /// Pause between two rounds when nothing is left, and the longest until a new row is seen.
-const LOOK_EVERY: Duration = Duration::from_secs(2);
+pub(crate) const LOOK_EVERY: Duration = Duration::from_secs(2);
 /// Pause between two rounds while something is left.
 const GO_ON_AFTER: Duration = Duration::from_millis(20);
 /// Reading all rows may take this part of the time.
@@ -55,13 +55,13 @@ const RECOUNT_EVERY: Duration = Duration::from_secs(180);
 /// Studies counted in one round: some 10 ms each when a study has a thousand instances.
 const COUNTED_AT_ONCE: usize = 32;
 /// Pause of a study after its first failure; doubled with each further one, up to [`DOUBLED_MAX`] times: five minutes.
-const RETRY_AFTER: Duration = Duration::from_secs(5);
+pub(crate) const RETRY_AFTER: Duration = Duration::from_secs(5);
 const DOUBLED_MAX: u32 = 6;
 /// Longest wait for repair that concerns nothing below its contract: shards that came late under load are repaired all the
 /// time, and would keep re-encoding waiting for ever.
 const YIELD_MAX: Duration = Duration::from_secs(60);
 /// Studies whose reason is told.
-const REASONS_MAX: usize = 8;
+pub(crate) const REASONS_MAX: usize = 8;
 
 /// Names a study.
 pub type Study = (Tenant, Uid);
@@ -275,10 +275,11 @@ struct Bench {
     looked: Option<Duration>,
     look_took: Duration,
     yields_since: Option<Duration>,
+    tier: tier::Bench,
 }
 
 /// How a round ended.
-enum Round {
+pub(crate) enum Round {
     /// There is more to do at once.
     More,
     /// Nothing now.
@@ -286,7 +287,7 @@ enum Round {
 }
 
 /// How one version ended.
-enum One {
+pub(crate) enum One {
     Done,
     /// It was another by then.
     Outdated,
@@ -310,21 +311,22 @@ impl Healer {
     pub(crate) async fn keep_recoded(self: Arc<Self>) {
         let mut bench = Bench::default();
         loop {
-            let pause = match self.recode_round(&mut bench).await {
-                Ok(Round::More) => GO_ON_AFTER,
-                Ok(Round::Rest) => LOOK_EVERY,
-                Err(fault) => {
-                    tracing::warn!(code = fault.code, %fault, "cannot re-encode now");
-                    LOOK_EVERY
+            let mut pause = LOOK_EVERY;
+            // One after the other, so that they share the memory of re-encoding, and never work on the same version.
+            for round in [self.recode_round(&mut bench).await, self.tier_round(bench.term, &mut bench.tier).await] {
+                match round {
+                    Ok(Round::More) => pause = GO_ON_AFTER,
+                    Ok(Round::Rest) => {}
+                    Err(fault) => tracing::warn!(code = fault.code, %fault, "cannot re-encode now"),
                 }
-            };
+            }
             self.parts.env.sleep(pause).await;
         }
     }
 
     /// Why re-encoding waits, for people; only while this node leads.
     pub(crate) fn recode_reasons(&self) -> Vec<String> {
-        self.recoding.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        [&self.recoding, &self.tiering].map(|told| told.lock().unwrap_or_else(PoisonError::into_inner).clone()).concat()
     }
 
     fn tell_recoding(&self, book: &Book, yields: bool) {
@@ -366,7 +368,7 @@ impl Healer {
             }
         }
         self.count_studies(&mut bench.book).await?;
-        let yields = self.yields(bench, now);
+        let yields = self.yields(&mut bench.yields_since, now);
         self.tell_recoding(&bench.book, yields);
         if yields {
             return Ok(Round::Rest);
@@ -408,7 +410,7 @@ impl Healer {
     }
 
     /// Whether repair comes first now.
-    fn yields(&self, bench: &mut Bench, now: Duration) -> bool {
+    pub(crate) fn yields(&self, yields_since: &mut Option<Duration>, now: Duration) -> bool {
         let judged = self.leader(|leader| {
             let surveyed = leader.surveyed.as_ref()?;
             let (waits, below_contract) = comes_first(&surveyed.survey, surveyed.quarantined.1);
@@ -416,14 +418,14 @@ impl Healer {
         });
         let (repair, below_contract) = judged.flatten().unwrap_or((true, true));
         if !repair {
-            bench.yields_since = None;
+            *yields_since = None;
             return false;
         }
-        let since = *bench.yields_since.get_or_insert(now);
+        let since = *yields_since.get_or_insert(now);
         let long = now.saturating_sub(since) >= YIELD_MAX;
         if long && !below_contract {
             // One page, and then it waits again.
-            bench.yields_since = None;
+            *yields_since = None;
             return false;
         }
         true
@@ -481,8 +483,17 @@ impl Healer {
         if !self.leads(term) || !matches!(still, Ok(Some(profile)) if profile == wanted.profile) {
             return One::Over;
         }
+        let recoded = self.worker.coordinator().recode_paced(sealed, &wanted.profile, &self.pace_in(term)).await;
+        self.judge_recoded(term, sealed, recoded)
+    }
+
+    /// The pace of the governor, for as long as this node leads in `term`.
+    pub(crate) fn pace_in(
+        self: &Arc<Self>,
+        term: Term,
+    ) -> impl Fn(u64) -> BoxFuture<'static, Result<(), Fault>> + Send + Sync + use<> {
         let healer = self.clone();
-        let pace = move |bytes| -> BoxFuture<'static, Result<(), Fault>> {
+        move |bytes| -> BoxFuture<'static, Result<(), Fault>> {
             let healer = healer.clone();
             Box::pin(async move {
                 if !healer.leads(term) {
@@ -491,8 +502,10 @@ impl Healer {
                 healer.worker.pay(Urgency::Patient, bytes).await;
                 Ok(())
             })
-        };
-        let recoded = self.worker.coordinator().recode_paced(sealed, &wanted.profile, &pace).await;
+        }
+    }
+
+    pub(crate) fn judge_recoded(&self, term: Term, sealed: &SealedInstance, recoded: Result<Recoded, Fault>) -> One {
         // Without its key: a document may be called after a patient.
         let of = format!("version {} of attempt {}", sealed.version, sealed.seal.instance);
         match recoded {
@@ -500,6 +513,7 @@ impl Healer {
                 tracing::debug!(what = of, from = %sealed.seal.instance, to = %new.seal.instance, "re-encoded");
                 One::Done
             }
+            Ok(Recoded::Unchanged) => One::Done,
             Ok(Recoded::Refused(why)) => {
                 tracing::info!(what = of, %why, "the log refused a re-encoding");
                 let text = format!("{of}: {why}");
@@ -519,12 +533,12 @@ impl Healer {
         }
     }
 
-    fn leads(&self, term: Term) -> bool {
+    pub(crate) fn leads(&self, term: Term) -> bool {
         let status = self.parts.replica.status();
         status.leader == Some(status.node) && status.term == term
     }
 
-    async fn read_catalog<T: Send + 'static>(
+    pub(crate) async fn read_catalog<T: Send + 'static>(
         &self,
         read: impl FnOnce(&dyn View) -> Result<T, Error> + Send + 'static,
     ) -> Result<T, Fault> {

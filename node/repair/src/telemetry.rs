@@ -13,6 +13,7 @@ use metrics::{counter, gauge};
 use pacsvault_model::{
     health::{Cause, Tier, report::Done},
     layout::NodeState,
+    wire::v1,
 };
 
 use crate::{pass::Surveyed, task_queue::TaskQueue};
@@ -118,6 +119,16 @@ pub fn allowed(bytes_per_s: u64) {
 /// A version was re-encoded.
 pub fn recoded() {
     counter!("pacsvault_recode_versions_total").increment(1);
+}
+
+/// The studies that are not hot.
+pub fn tier(sums: &v1::TierTotals) {
+    for (state, count) in [("cooling", sums.cooling), ("cold", sums.cold), ("recalling", sums.recalling)] {
+        gauge!("pacsvault_tier_studies", "state" => state).set(count as f64);
+    }
+    let bytes = sums.bytes.unwrap_or_default();
+    gauge!("pacsvault_tier_cold_content_bytes").set(bytes.content_bytes as f64);
+    gauge!("pacsvault_tier_saved_bytes").set(bytes.hot_bytes.saturating_sub(bytes.stored_bytes) as f64);
 }
 
 /// Versions known to be coded otherwise than wanted.

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use pacsvault_model::{
     catalog::{Error, SealedInstance, View, query, query::Scope},
-    ids::{ProfileName, VersionNumber},
+    ids::{Extent, ProfileName, VersionNumber},
     layout::profile::Code,
 };
 
@@ -31,6 +31,24 @@ pub(crate) fn read_rows(view: &dyn View) -> Result<BTreeMap<Study, ProfileName>,
             return Ok(rows);
         }
     }
+}
+
+/// Shows `each` all live versions in a part of the listing of a study. Answers the token of the next part; empty at the end.
+pub(crate) fn visit(
+    view: &dyn View,
+    study: &Extent,
+    token: &[u8],
+    mut each: impl FnMut(SealedInstance),
+) -> Result<Vec<u8>, Error> {
+    let Some(uid) = study.study() else { return Ok(Vec::new()) };
+    let listed = query::list(view, &study.tenant, &Scope::Study(uid.clone()), token, PAGE)?;
+    for newest in listed.instances {
+        for number in (1..=newest.highest.unwrap_or(newest.version).0).filter(|number| *number != newest.version.0) {
+            query::lookup(view, &newest.seal.key, Some(VersionNumber(number)))?.into_iter().for_each(&mut each);
+        }
+        each(newest);
+    }
+    Ok(listed.next_page_token)
 }
 
 /// What one study is to have.
@@ -59,23 +77,18 @@ impl Wanted {
     /// What a part of the listing has of other codes.
     pub(crate) fn page(&self, view: &dyn View, token: &[u8]) -> Result<Page, Error> {
         let (tenant, study) = &self.study;
-        let listed = query::list(view, tenant, &Scope::Study(study.clone()), token, PAGE)?;
-        let mut page = Page { next: listed.next_page_token, ..Page::default() };
-        for newest in listed.instances {
-            for number in 1..newest.version.0 {
-                let older = query::lookup(view, &newest.seal.key, Some(VersionNumber(number)))?;
-                self.take(&mut page, older);
-            }
-            self.take(&mut page, Some(newest));
-        }
+        let mut page = Page::default();
+        page.next =
+            visit(view, &Extent::of_study(tenant, study.clone()), token, |sealed| self.take(&mut page, sealed))?;
         Ok(page)
     }
 
-    fn take(&self, page: &mut Page, sealed: Option<SealedInstance>) {
-        let Some(sealed) = sealed.filter(|sealed| self.differs(sealed)) else { return };
-        page.count += 1;
-        if page.found.len() < FOUND_MAX {
-            page.found.push(sealed);
+    fn take(&self, page: &mut Page, sealed: SealedInstance) {
+        if self.differs(&sealed) {
+            page.count += 1;
+            if page.found.len() < FOUND_MAX {
+                page.found.push(sealed);
+            }
         }
     }
 

@@ -24,6 +24,7 @@ use bytes::Bytes;
 use futures::{StreamExt, future::join_all, stream::FuturesUnordered};
 use pacsvault_consensus::Replica;
 use pacsvault_coordinator::{Coordinator, Options, ReceiptSigner};
+use pacsvault_keys::Keys;
 use pacsvault_model::{
     catalog::{Command, Outcome, Rejection, Relocate, SealedInstance, query},
     codec::Coder,
@@ -131,11 +132,13 @@ impl Worker {
         own: Target,
         site: SiteName,
         rate: u64,
+        keys: Arc<Keys>,
     ) -> Self {
         let mut options = Options::new(replica.origin().principal, vec![own]);
         options.site = Some(site.clone());
         options.shard_deadline = READ_DEADLINE;
         options.background = true;
+        options.keys = keys;
         // Seven sixteenths of it are for reads of any size, 896 MiB. A task reads at most twice what it may hold, 512 MiB for
         // all; two re-encodings read three stripes of 16 MiB each at twice their content, 192 MiB. So nobody waits there while
         // holding bytes.

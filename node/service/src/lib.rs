@@ -22,6 +22,7 @@ use std::{
 };
 
 use pacsvault_consensus::Replica;
+use pacsvault_keys::Keys;
 use pacsvault_model::{
     catalog::{
         Command, Outcome, Rejection,
@@ -137,6 +138,8 @@ pub struct Node {
     watched: RwLock<Vec<WarningSource>>,
     /// Answers searches, on nodes that keep a database for them.
     search: OnceLock<Arc<dyn Search>>,
+    /// For the cold tier, where the node has any.
+    keys: OnceLock<Arc<Keys>>,
     /// Of a cluster that this node founds.
     first_policy: OnceLock<Policy>,
 }
@@ -171,6 +174,7 @@ impl Node {
             distrusted: RwLock::new(BTreeMap::new()),
             watched: RwLock::default(),
             search: OnceLock::new(),
+            keys: OnceLock::new(),
             first_policy: OnceLock::new(),
         })
     }
@@ -214,6 +218,11 @@ impl Node {
         self.healer.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
+    /// Lets it compress what goes cold while it leads. Only the first call counts, and only before it runs.
+    pub fn compress_with(&self, keys: Arc<Keys>) {
+        let _ = self.keys.set(keys);
+    }
+
     /// Upkeep of the node's volumes, once this node is a member.
     pub fn upkeep(&self) -> Option<Arc<Upkeep>> {
         self.upkeep.read().unwrap_or_else(PoisonError::into_inner).clone()
@@ -233,6 +242,7 @@ impl Node {
             site: identity.site.clone(),
             incarnation: identity.incarnation,
             pace: self.pace.clone(),
+            keys: self.keys.get_or_init(Keys::none).clone(),
         });
         let upkeep = Upkeep::new(UpkeepParts {
             env: self.env.clone(),

@@ -316,6 +316,9 @@ pub const SECTIONS: &[Section] = &[
             counter("pacsvault_repair_irreparable_total", &[], "Tasks that found fewer sound shards than are needed."),
             gauge("pacsvault_recode_waiting_versions", &[], "Versions still to be re-encoded for another profile."),
             counter("pacsvault_recode_versions_total", &[], "Versions re-encoded."),
+            gauge("pacsvault_tier_studies", &["state"], "Studies that are cooling, cold or recalling."),
+            gauge("pacsvault_tier_cold_content_bytes", &[], "Content of the cold studies."),
+            gauge("pacsvault_tier_saved_bytes", &[], "What they would take more on the volumes if they were hot."),
         ],
     },
 ];

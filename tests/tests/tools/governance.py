@@ -302,8 +302,10 @@ def backup():
         told = {"kind": kind, "name": name, "ok": True, "due_millis": int((time.time() + due_s) * 1000)} | more
         return call("Catalog/Propose", {"commands": [{"govern": {"report": told}}]}, cert=cert)
 
-    def warned():
-        return sorted(it["code"] for it in json.loads(run("status").stdout.splitlines()[0])["warnings"])
+    def warns(*codes):
+        """Only a leader does, and a busy machine may have none for a moment."""
+        told = lambda: sorted(it["code"] for it in json.loads(run("status").stdout.splitlines()[0])["warnings"])
+        until(f"the warnings {codes}", lambda: told() == list(codes))
 
     assert report("backup", retired=True) == report("backup", cert="gateway-demo") == "PERMISSION_DENIED"
     report("backup")
@@ -311,7 +313,7 @@ def backup():
     report("drill", ok=False, detail="a digest differs")
     report("verify", due_s=-1)
     report("medium", "disc-1", due_s=-1)
-    assert warned() == ["PV-MEDIA-DUE", "PV-REPORT-FAILED", "PV-REPORT-OVERDUE"]
+    warns("PV-MEDIA-DUE", "PV-REPORT-FAILED", "PV-REPORT-OVERDUE")
     assert HTTP.get(CONSOLE + "/api/status").json()["way_back"]["media"]["overdue"] == 1
     told = "".join(HTTP.get(f"http://{node['ops_listen']}/metrics").text for node in NODES)
     assert re.search(r'^pacsvault_report_state\{.*kind="drill",name="main".*\} 3$', told, re.M), told
@@ -322,11 +324,12 @@ def backup():
     report("backup", "old", ok=False)
     vault("reports retire old", "PV-DENIED", **job)
     vault("reports retire old")
-    assert warned() == [] and [it["state"] for it in vault("reports list")] == ["good"] * 3
+    warns()
+    assert [it["state"] for it in vault("reports list")] == ["good"] * 3
 
     vault(f"trash limit --tenant other --size {Path('image.dcm').stat().st_size * 9 // 8} --yes")
     vault("rm --study 2.1 --tenant other --yes")
-    assert warned() == ["PV-TRASH-FILLING"]
+    warns("PV-TRASH-FILLING")
 
     # As in a cluster that was upgraded.
     vault("access withdraw backup/main reader writer curator auditor operator emergency --all-tenants")

@@ -1,4 +1,4 @@
-"""Opens what pacsvault has encrypted, written from docs/encryption.md alone. Needs the package `cryptography`.
+"""Opens what pacsvault has encrypted, written from docs/encryption.md alone. Needs the package `cryptography`, and `zstandard` for what is cold.
 
 usage: opener.py VECTORS     opens core/keys/tests/vectors.json
 """
@@ -42,11 +42,33 @@ def open_details(key, encrypted):
     return open_text(derive(key, b"details"), b"", encrypted)
 
 
-def open_stripe(key, index, salt, stored, is_last):
-    cipher = AESGCM(derive(key, b"stripe", index.to_bytes(4, "big") + salt))
+def open_stripe(key, index, salt, stored, is_last, label=b"stripe", place=b""):
+    cipher = AESGCM(derive(key, label, index.to_bytes(4, "big") + salt + place))
     frames = [stored[at : at + FRAME] for at in range(0, len(stored), FRAME)]
     nonce = lambda at: bytes([is_last and at + 1 == len(frames)]) + bytes(7) + at.to_bytes(4, "big")
     return b"".join(cipher.decrypt(nonce(at), frame, None) for at, frame in enumerate(frames))
+
+
+def from_planes(planes):
+    count, word, content = len(planes) // 2, 0, bytearray()
+    for low, high in zip(planes[:count], planes[count : 2 * count]):
+        folded = low + 256 * high
+        word = (word + (-(folded + 1) // 2 if folded % 2 else folded // 2)) % 65536
+        content += word.to_bytes(2, "little")
+    return bytes(content) + planes[2 * count :]
+
+
+def open_compressed_stripe(key, index, salt, stored, cut, size):
+    from zstandard import decompress
+
+    start, end = index * cut, min((index + 1) * cut, size)
+    place = start.to_bytes(8, "big") + end.to_bytes(8, "big")
+    blocks, content = open_stripe(key, index, salt, stored, end == size, b"compressed stripe", place), b""
+    while blocks:
+        length = int.from_bytes(blocks[5:9], "big")
+        expand = [bytes, decompress, lambda payload: from_planes(decompress(payload))][blocks[0]]
+        content, blocks = content + expand(blocks[9 : 9 + length]), blocks[9 + length :]
+    return content
 
 
 def main():

@@ -8,7 +8,7 @@ import tomllib
 
 from client import channel_to, schema_of
 from google.protobuf import message_factory
-from opener import content_key, open_details, open_stripe
+from opener import content_key, open_compressed_stripe, open_details, open_stripe
 
 
 def main():
@@ -56,7 +56,11 @@ def main():
                 )
                 stored += ask(channel, "Shards/GetShard", request, "GetShardReply").data
             is_last = index + 1 == len(seal.stripes)
-            file.write(open_stripe(opened, index, stripe.salt, stored[: stripe.stripe_bytes], is_last))
+            stored, cut = stored[: stripe.stripe_bytes], seal.encryption.compressed_stripe_bytes
+            if cut:
+                file.write(open_compressed_stripe(opened, index, stripe.salt, stored, cut, seal.size_bytes))
+            else:
+                file.write(open_stripe(opened, index, stripe.salt, stored, is_last))
 
 
 main()

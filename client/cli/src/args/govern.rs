@@ -72,6 +72,9 @@ pub enum Govern {
         after_help = "Examples:\n  pacsvault restore --study 1.2.840.1 --as-of '2026-05-03 14:00'\n  pacsvault restore --patient 4711 --as-of 2h --yes\n  pacsvault restore --tenant main --as-of 2026-05-03T14:00:05Z --yes\n\nWithout a study or a patient it is about the whole tenant. No byte is moved, and nothing is deleted: what is current now\nstays as another version. `pacsvault audit show` says when something happened; `pacsvault ls --as-of` shows that time."
     )]
     Restore(Restore),
+    /// Studies that nobody reads go cold: a cheaper code, compressed, and always readable
+    #[command(subcommand)]
+    Tier(super::tier::Tier),
     /// As the second person: list requests, read one, carry it out
     #[command(
         after_help = "Examples:\n  pacsvault approve\n  pacsvault approve 5be1c0de...          every object that it names\n  pacsvault approve 5be1c0de... --yes"

@@ -7,7 +7,7 @@ use pacsvault_model::{
 };
 use serde_json::{Value, json};
 
-use super::{about, access, destroy, done, dry_run, extent, reached, remove, show, standings};
+use super::{about, access, destroy, done, dry_run, extent, reached, remove, show, standings, tier};
 use crate::{
     Context,
     args::govern::{Hold, Retain},
@@ -32,11 +32,12 @@ pub async fn explain(context: &Context, name: &str) -> Result<(), Failure> {
     let date =
         |it: &v1::KeptUntil| json!({"rule": it.rule, "until": time_text(it.until_millis), "if_latest": it.if_latest});
     let (dates, holds) = (Vec::from_iter(it.dates.iter().map(date)), Vec::from_iter(it.holds.iter().map(hold_value)));
-    let value = json!({"about": it.extent, "objects": it.objects, "trashed": it.trashed, "kept": it.kept, "dates": dates, "holds": holds});
+    let value = json!({"about": it.extent, "objects": it.objects, "trashed": it.trashed, "kept": it.kept, "dates": dates, "holds": holds, "tier": tier::value(&it)});
     context.out.either(&value, || {
         let verdict = if it.kept.is_empty() { "no hold or date keeps it" } else { &it.kept };
+        let tier = extent.study().map(|_| format!("\n{}", tier::words(&it))).unwrap_or_default();
         format!(
-            "{extent}: {}, {} in the trash\n{verdict}",
+            "{extent}: {}, {} in the trash\n{verdict}{tier}",
             counted(it.objects, "object"),
             counted(it.trashed, "version")
         )

@@ -11,6 +11,7 @@ mod reports;
 mod restore;
 mod share;
 mod syslog;
+mod tier;
 
 use pacsvault_client::Client;
 use pacsvault_model::{catalog::Command, ids::Extent, wire::v1};
@@ -37,6 +38,7 @@ pub async fn run(context: &Context, command: Govern) -> Result<(), Failure> {
         Govern::Retain(command) => keep::retain(context, command).await,
         Govern::Hold(command) => keep::hold(context, command).await,
         Govern::Share(command) => share::run(context, command).await,
+        Govern::Tier(command) => tier::run(context, command).await,
         Govern::Trash(command) => remove::trash(context, command).await,
         Govern::Restore(args) => restore::run(context, args).await,
         Govern::Approve { digest, yes, decline } => {

@@ -80,6 +80,8 @@ pub struct Kept {
     pub proposed_to: Vec<u8>,
     /// What was proposed, in order.
     pub proposed: Vec<Command>,
+    /// After so many more reads of shards, those of an attempt that no record names are lost.
+    pub lose_after_reads: Option<usize>,
     /// Of all volumes.
     pub epoch: u64,
 }
@@ -309,7 +311,12 @@ impl World {
                 Reply::PutShard(durable)
             }
             Request::GetShard(get) => {
-                let kept = self.kept();
+                let mut kept = self.kept();
+                if kept.lose_after_reads == Some(0) && kept.sealed.iter().all(|it| it.seal.instance != get.id.instance)
+                {
+                    kept.shards.remove(&(get.volume, get.id));
+                }
+                kept.lose_after_reads = kept.lose_after_reads.map(|reads| reads.saturating_sub(1));
                 let Some((header, data)) = kept.shards.get(&(get.volume, get.id)) else {
                     return Err(Fault::new(Class::NotFound, "PV-SHARD-NOT-FOUND", "no such shard"));
                 };

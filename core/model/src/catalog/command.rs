@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use super::govern::Govern;
+use super::govern::{Govern, HISTORY_VERSION};
 use super::lease::Lease;
 use super::staged::{STAGING_VERSION, Settle, Stage};
 use crate::encryption::{Details, Encryption, Salt};
@@ -157,6 +157,9 @@ impl Command {
     /// The version of commands that it belongs to: it may be proposed once the layout's `format` is at least this.
     pub fn version(&self) -> u32 {
         match self {
+            Self::Seal(seal) if seal.encryption.compressed.is_some() => HISTORY_VERSION,
+            Self::Stage(stage) if stage.seal.encryption.compressed.is_some() => HISTORY_VERSION,
+            Self::Replace(replace) if replace.seal.encryption.compressed.is_some() => HISTORY_VERSION,
             Self::InitCluster { .. }
             | Self::JoinNode(_)
             | Self::AddVolume { .. }

@@ -219,7 +219,14 @@ impl Machine {
             Some(name) if !layout.profiles.contains_key(name) => {
                 return Err(Rejection::Unknown(format!("profile {name}")).into());
             }
-            Some(name) => overlay.put(key, frame(&v1::WantedProfile { profile: name.to_string() })),
+            Some(name) => {
+                overlay.put(key, frame(&v1::WantedProfile { profile: name.to_string() }));
+                super::govern::tier::note_pinned(
+                    overlay,
+                    &crate::ids::Extent::of_study(tenant, study.clone()),
+                    self.time(),
+                )?;
+            }
             None if overlay.get(&key)?.is_some() => overlay.delete(key),
             None => {}
         }

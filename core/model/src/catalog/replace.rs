@@ -1,10 +1,11 @@
 //! `apply(Replace)`: a live version gets another encoding of the same content.
 //!
-//! **Invariants.** The version keeps its number and its content, encrypted as it was; only how it is coded and where it lies
+//! **Invariants.** The version keeps its number and its content, and that its key; only how it is compressed and coded and where it lies
 //! changes, and the new encoding keeps the contract of its profile at that moment. The old instance stays known, as
 //! deleted by this entry, which is the authority to sweep its shards.
 
 use super::command::{Outcome, Rejection, Replace, Seal, SealedInstance};
+use super::govern::tier;
 use super::machine::{At, Machine, Stop};
 use super::query::{by_instance, read_version, resolve};
 use super::record::Record;
@@ -12,6 +13,7 @@ use super::seal::{check_fences, check_structure, check_window, sealed_before};
 use super::shared::set_apart;
 use super::view::Overlay;
 use super::{Error, keys};
+use crate::encryption::Encryption;
 use crate::layout::survival::covers;
 use crate::wire::{Placed, frame, stored_message};
 
@@ -40,7 +42,9 @@ impl Machine {
             return Err(Rejection::Malformed(format!("instance id {} was sealed before", seal.instance)).into());
         }
         check_same(&present.seal, seal).map_err(Rejection::Malformed)?;
-        if present.seal.encryption != seal.encryption {
+        if present.seal.encryption
+            != (Encryption { compressed: present.seal.encryption.compressed, ..seal.encryption.clone() })
+        {
             // Its keys were encrypted anew meanwhile.
             return Err(Rejection::Changed(of()).into());
         }
@@ -65,6 +69,7 @@ impl Machine {
             details: None,
         };
         self.store_replacement(overlay, at, replace, &sealed)?;
+        tier::note_recoded(overlay, &layout, (&present.seal, seal))?;
         Ok(Outcome::Sealed { sealed: Box::new(sealed), first: true })
     }
 
@@ -102,7 +107,7 @@ fn check_same(old: &Seal, new: &Seal) -> Result<(), String> {
         ("size", old.size_bytes != new.size_bytes),
         ("content", old.content_id != new.content_id),
         ("media type", old.media_type != new.media_type),
-        ("cut into stripes", cut(old) != cut(new)),
+        ("cut into stripes", old.encryption.compressed == new.encryption.compressed && cut(old) != cut(new)),
     ];
     match differs.iter().find(|(_, differs)| *differs) {
         Some((what, _)) => Err(format!("a replacement has another {what} than what it replaces")),

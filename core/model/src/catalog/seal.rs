@@ -306,6 +306,7 @@ impl Machine {
         after: Option<&v1::StoredVersion>,
     ) -> Result<(), Error> {
         self.derived.newest(before, after)?;
+        super::govern::tier::note_changed(overlay, &crate::ids::Extent::of(key), at.time)?;
         let size = |record: Option<&v1::StoredVersion>| record?.seal.as_ref().map(|seal| seal.size_bytes);
         change_collection(overlay, self.has_history().then_some(at), key, size(before), size(after))
     }
@@ -443,13 +444,20 @@ pub(super) fn check_structure(seal: &Seal, profile: &Profile, layout: &Layout) -
 }
 
 /// All stripes but the last are equally long and the last is no longer, so that a reader finds the stripe of an
-/// offset by one division.
+/// offset by one division. Of compressed stripes that holds for their content.
 fn check_sizes(seal: &Seal) -> Result<(), String> {
     let (Some(first), Some(last)) = (seal.stripes.first(), seal.stripes.last()) else {
         return Err("it has no stripe".to_owned());
     };
     if seal.stripes.len() > STRIPES_MAX as usize {
         return Err(format!("it has {} stripes, at most {STRIPES_MAX} are allowed", seal.stripes.len()));
+    }
+    if let Some(cut) = seal.encryption.compressed {
+        let fits =
+            |stripe: &StripeSeal| stripe.stripe_bytes <= STRIPE_BYTES_MAX && content_bytes(stripe.stripe_bytes) > 0;
+        let is_cut = cut.get() <= STRIPE_BYTES_MAX && seal.size_bytes.div_ceil(cut.get()) == seal.stripes.len() as u64;
+        let is_sound = is_cut && seal.stripes.iter().all(fits);
+        return is_sound.then_some(()).ok_or_else(|| "its compressed stripes do not fit its size".to_owned());
     }
     let whole = &seal.stripes[..seal.stripes.len() - 1];
     if whole.iter().any(|stripe| stripe.stripe_bytes != first.stripe_bytes) || last.stripe_bytes > first.stripe_bytes {

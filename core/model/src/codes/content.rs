@@ -80,6 +80,21 @@ pub(super) const CODES: &[Code] = &[
         not_to_do: &["Do not count it as stored."],
     },
     Code {
+        name: "PV-COPY-UNPROVEN",
+        title: "a new encoding did not read back, so the old one stays",
+        told: &[Fault(Retry)],
+        said_by: "leader, in `pacsvault status`",
+        meaning: "A version was written again for the cold tier, or for its way back. Before that takes the place of the old
+            encoding, the leader proves each of its shards and reads all its content. A volume did not answer, or gave other
+            bytes than it had confirmed.",
+        effect: "None. The version is kept as before, and can be read. The new shards are swept after a day.",
+        to_do: &[
+            "Nothing, if a node was away: the study is tried again, after a pause that grows to an hour and a half.",
+            "If the same volume is named again, look at its disk, and drain it: `pacsvault drain`.",
+        ],
+        not_to_do: &["Do not store the study again: nothing of it is lost."],
+    },
+    Code {
         name: "PV-DIGEST-MISMATCH",
         title: "the content is not what was declared",
         told: &[Fault(Reject)],

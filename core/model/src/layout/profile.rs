@@ -178,6 +178,11 @@ impl Code {
         self.data() + self.parity()
     }
 
+    /// Whether the same content takes less room in this code than in `other`.
+    pub fn is_cheaper_than(self, other: Self) -> bool {
+        self.total() * other.data() < other.total() * self.data()
+    }
+
     /// `k` as stored.
     pub fn data_u8(self) -> u8 {
         self.data

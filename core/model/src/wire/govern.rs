@@ -1,7 +1,7 @@
 //! Commands of access, audit and retention.
 
 use super::{Invalid, Parsed, fixed, parse, parse_all, raw, required, text, v1};
-use crate::catalog::govern::{Accessed, Govern, Pseudonym, past::Point};
+use crate::catalog::govern::{Accessed, Govern, Pseudonym, past::Point, tier::Step};
 use crate::ids::{Digest, LogIndex, VersionNumber, WallMillis};
 use v1::govern::Kind;
 
@@ -33,6 +33,14 @@ impl From<&Govern> for v1::Govern {
                 Kind::Revert(v1::Revert { key: Some((&key).into()), to: Some(to) })
             }
             Govern::Erase(extent) => Kind::Erase(extent.to_string()),
+            Govern::Tier(study, Step::Freeze) => Kind::Freeze(study.to_string()),
+            Govern::Tier(study, Step::Recall) => Kind::Recall(study.to_string()),
+            Govern::Tier(study, Step::Cool) => {
+                Kind::TierStep(v1::TierStep { extent: study.to_string(), arrived: None, turn: 0 })
+            }
+            Govern::Tier(study, Step::Arrive(turn, bytes)) => {
+                Kind::TierStep(v1::TierStep { extent: study.to_string(), arrived: Some(bytes), turn })
+            }
             Govern::Resume(tenant) => Kind::Resume(tenant.to_string()),
             Govern::Emergency(tenant, patient, reason) => {
                 Kind::Emergency(v1::GrantEmergency { tenant: tenant.to_string(), patient: raw(&patient), reason })
@@ -88,6 +96,11 @@ impl TryFrom<v1::Govern> for Govern {
                 Self::Revert(parse("key", it.key)?, to)
             }
             Kind::Erase(it) => Self::Erase(extent(&it)?),
+            Kind::Freeze(it) => Self::Tier(extent(&it)?, Step::Freeze),
+            Kind::Recall(it) => Self::Tier(extent(&it)?, Step::Recall),
+            Kind::TierStep(it) => {
+                Self::Tier(extent(&it.extent)?, it.arrived.map_or(Step::Cool, |bytes| Step::Arrive(it.turn, bytes)))
+            }
             Kind::Resume(it) => Self::Resume(text("resume", &it)?),
             Kind::Emergency(it) => {
                 Self::Emergency(text("tenant", &it.tenant)?, fixed("patient", &it.patient)?, it.reason)

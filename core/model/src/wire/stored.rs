@@ -3,6 +3,8 @@
 //! **Invariants.** A stripe that travels lists its volumes; a stored one names an interned placement instead. Exactly
 //! one of the two is set, so a stored record can never pass for a message, nor the reverse.
 
+use std::num::NonZeroU64;
+
 use bytes::Bytes;
 
 use super::layout::{contract, failures_messages};
@@ -55,6 +57,7 @@ pub(super) fn encryption_message(encryption: &Encryption, attempt: Option<Instan
         details: encryption.details.clone(),
         study: encryption.study.clone(),
         series: encryption.series.clone(),
+        compressed_stripe_bytes: encryption.compressed.map_or(0, NonZeroU64::get),
     }
 }
 
@@ -63,8 +66,8 @@ pub(super) fn encryption(message: v1::Encryption, attempt: Option<InstanceId>) -
         (true, Some(attempt)) => attempt,
         _ => InstanceId(fixed("encryption.attempt", &message.attempt)?),
     };
-    let v1::Encryption { key, details, study, series, .. } = message;
-    Ok(Encryption { attempt, key, details, study, series })
+    let v1::Encryption { key, details, study, series, compressed_stripe_bytes, .. } = message;
+    Ok(Encryption { attempt, key, details, study, series, compressed: NonZeroU64::new(compressed_stripe_bytes) })
 }
 
 impl From<&Details> for v1::Details {

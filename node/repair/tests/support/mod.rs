@@ -164,6 +164,7 @@ impl World {
             site: known.site,
             incarnation: known.incarnation,
             pace,
+            keys: pacsvault_keys::Keys::none(),
         });
         self.healers.lock().expect("no panic").insert(known.name, healer.clone());
         healer

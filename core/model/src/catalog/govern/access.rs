@@ -75,6 +75,7 @@ impl Machine {
             );
         }
         let layout = self.initialised()?;
+        super::tier::check_profiles(&new, &layout)?;
         let mut members = layout.nodes.values().filter(|node| node.state != NodeState::Removed);
         if let Some(node) = members.find(|node| new.is_revoked(&format!("node/{}", node.name))) {
             return Err(
@@ -94,6 +95,10 @@ impl Machine {
             keep::begin_walk(overlay, at)?;
         }
         let version = new.message().version;
+        // A new cluster gets its first policy while it is empty. One that was made again from its volumes gets it last, and has no past.
+        if version == 1 && self.has_history() && super::state(overlay)?.history_millis == 0 {
+            super::past::begin(overlay, at)?;
+        }
         let before = if version == 1 { &v1::Policy::default() } else { old.message() };
         let detail = format!("version {version}: {}", differences(before, new.message()).join("; "));
         change_state(overlay, |state| {

@@ -82,8 +82,8 @@ impl Machine {
             super::past::begin(overlay, at)?;
         }
         match (command, &outcome, confirmed) {
-            (Command::Seal(_), Ok(Outcome::Sealed { sealed, first: true }), _) => self.stored(overlay, at, sealed),
-            (_, Ok(_), Some(staged)) => self.stored(overlay, at, &staged.record),
+            (Command::Seal(_), Ok(Outcome::Sealed { sealed, first: true }), _) => self.stored(overlay, at, sealed)?,
+            (_, Ok(_), Some(staged)) => self.stored(overlay, at, &staged.record)?,
             (Command::Replace(replace), Ok(Outcome::Sealed { first: true, .. }), _) => {
                 trash::note_replaced(overlay, &Extent::of(&replace.seal.key), replace.replaces);
                 self.append(overlay, at, Event::of_version("re-encode", &replace.seal.key, replace.version));
@@ -110,13 +110,15 @@ impl Machine {
         outcome
     }
 
-    fn stored(&mut self, overlay: &mut Overlay<'_>, at: At<'_>, sealed: &SealedInstance) {
+    fn stored(&mut self, overlay: &mut Overlay<'_>, at: At<'_>, sealed: &SealedInstance) -> Result<(), Error> {
         let seal = &sealed.seal;
         if !is_disposable(&seal.media_type) {
             keep::note_grown(overlay, at, &Extent::of(&seal.key));
+            self.note_used(overlay, At { origin: &sealed.origin, ..at }, &Extent::of(&seal.key))?;
         }
         let action = if seal.media_type == CORRECTION { "correct" } else { "store" };
         self.append(overlay, At { origin: &sealed.origin, ..at }, Event::of_version(action, &seal.key, sealed.version));
+        Ok(())
     }
 
     pub(super) fn record_access(
@@ -381,6 +383,25 @@ pub fn page(
         }
     }
     Ok((found, range.end))
+}
+
+/// Whether a record about a study, from number `first` on, is such a one. Where they are more than a page, it is taken that one is.
+pub(super) fn may_have(
+    view: &dyn View,
+    study: &Extent,
+    first: u64,
+    such: impl Fn(&Record) -> bool,
+) -> Result<bool, Error> {
+    let rows = view.scan(&trail_key(study, first), &trail_key(study, u64::MAX), PAGE_ROWS + 1)?;
+    if rows.len() > PAGE_ROWS {
+        return Ok(true);
+    }
+    for (key, _) in &rows {
+        if such(&record(view, number_in(key))?.0) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 /// The encrypted reason of a record; `None` when it has none, or that was erased.

@@ -4,7 +4,7 @@
 //!
 //! [`log`] has the audit log, [`keep`] holds and retention, [`trash`] the two steps of deleting and erasure, [`approval`] the second
 //! person, [`access`] the policy and emergencies, [`past`] what was and the way back, [`report`] backups and drills, [`share`] links for
-//! people outside, [`recovery`] the filling of an empty cluster from a backup, `rows` where it all is stored.
+//! people outside, [`tier`] hot and cold studies, [`recovery`] the filling of an empty cluster from a backup, `rows` where it all is stored.
 
 pub mod access;
 pub mod approval;
@@ -15,6 +15,7 @@ pub mod recovery;
 pub mod report;
 mod rows;
 pub mod share;
+pub mod tier;
 pub mod trash;
 
 use bytes::Bytes;
@@ -67,6 +68,8 @@ pub enum Govern {
     Revert(ObjectKey, past::Point),
     /// Destroys the keys of a study that is deleted.
     Erase(Extent),
+    /// Moves a study towards the cold tier, or back.
+    Tier(Extent, tier::Step),
     /// Lets a tenant delete again after a burst.
     Resume(Tenant),
     /// Lets the origin read this patient's studies, for an encrypted reason.
@@ -96,8 +99,12 @@ impl Govern {
     pub fn version(&self) -> u32 {
         match self {
             Self::SetPolicy(policy) => policy.commands_version(),
-            Self::Share(_) | Self::Unshare(..) => HISTORY_VERSION,
-            Self::Revert(..) | Self::Report(_) | Self::Recover(_) => HISTORY_VERSION,
+            Self::Revert(..)
+            | Self::Report(_)
+            | Self::Recover(_)
+            | Self::Share(_)
+            | Self::Unshare(..)
+            | Self::Tier(..) => HISTORY_VERSION,
             Self::Request(commands) => commands.iter().map(Command::version).fold(GOVERNANCE_VERSION, u32::max),
             Self::Record(_)
             | Self::Retain { .. }
@@ -193,7 +200,10 @@ impl Machine {
                 self.set_policy(overlay, at, policy)?;
             }
             Govern::Recover(step) => self.recover(overlay, at, step)?,
-            Govern::Record(accessed) => self.record_access(overlay, at, accessed)?,
+            Govern::Record(accessed) => {
+                self.record_access(overlay, at, accessed)?;
+                self.note_read(overlay, at, accessed)?;
+            }
             Govern::Retain { extent, seen, policy_version, found } => {
                 self.retain(overlay, at, extent, (*seen, *policy_version), found)?;
             }
@@ -203,6 +213,7 @@ impl Machine {
             Govern::Purge(extent) => self.purge(overlay, at, extent)?,
             Govern::Revert(key, to) => self.revert(overlay, at, key, *to)?,
             Govern::Erase(extent) => self.erase(overlay, at, extent)?,
+            Govern::Tier(study, step) => self.tier(overlay, at, study, step)?,
             Govern::Resume(tenant) => self.resume(overlay, at, tenant)?,
             Govern::Emergency(tenant, patient, reason) => self.emergency(overlay, at, tenant, patient, reason)?,
             Govern::Share(share) => self.share(overlay, at, share)?,

@@ -59,6 +59,12 @@ pub(super) enum Table {
     Timeline = 17,
     /// Tenant: `TrashSumRecord`.
     TrashSum = 18,
+    /// Study: `TierRecord`.
+    Tier = 26,
+    /// State u8, study that is cooling or being recalled: nothing.
+    TierMoving = 27,
+    /// Tenant: `TierTotals`.
+    TierTotals = 28,
 }
 
 impl Table {

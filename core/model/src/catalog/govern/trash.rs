@@ -399,6 +399,7 @@ impl Machine {
         super::log::forget_reasons(overlay, study)?;
         keep::forget(overlay, study)?;
         super::share::forget(overlay, study)?;
+        super::tier::forget(overlay, study)?;
         self.append(overlay, at, Event::new("erase", Some(study.clone()), ""));
         Ok(change_state(overlay, |state| state.purges += 1)?)
     }

@@ -1,0 +1,244 @@
+//! `tier`: when studies go cold, how they stand, and moving them by hand.
+
+use std::time::Duration;
+
+use pacsvault_client::Client;
+use pacsvault_model::{
+    catalog::govern::{
+        Govern,
+        tier::{State, Step, word},
+    },
+    ids::{Extent, ProfileName},
+    layout::{Layout, Profile, survival::covers},
+    wire::v1,
+};
+use serde_json::{Value, json};
+
+use super::{about, access, done, dry_run, show, standings};
+use crate::{
+    Context,
+    args::tier::Tier,
+    failure::Failure,
+    output::{Out, remark, size_text, span_text, time_text},
+};
+
+/// Pause between two looks at a study that is waited for, and looks after which the reason of waiting is asked for.
+const LOOK_EVERY: Duration = Duration::from_millis(500);
+const LOOKS_QUIET: u32 = 20;
+
+pub(super) async fn run(context: &Context, command: Tier) -> Result<(), Failure> {
+    let (client, out) = (context.connect()?, context.out);
+    let named =
+        |studies: Vec<_>| Vec::from_iter(studies.into_iter().map(|uid| Extent::of_study(&client.config().tenant, uid)));
+    match command {
+        Tier::Status { studies, list: false } if studies.is_empty() => summary(out, &client).await,
+        Tier::Status { studies, list } => {
+            let mut all = if list { not_hot(&client).await? } else { Vec::new() };
+            for study in named(studies) {
+                all.push(standing(&client, &study).await?);
+            }
+            let fields = ["study", "state", "since", "last_used", "comes_back_to", "stored", "saved"];
+            show(out, &fields, all.iter().map(|one| if out.json { value(one) } else { with_sizes(one) }));
+            Ok(())
+        }
+        Tier::Set { after, profile, yes } => {
+            let after_s = u32::try_from(after.as_secs()).ok().filter(|seconds| *seconds > 0);
+            let after_s =
+                after_s.ok_or_else(|| Failure::usage("--after must be between a second and a hundred years"))?;
+            compare(out, &*client.layout().await?, profile.as_ref())?;
+            set(context, &client, (Some(after_s), profile), yes).await
+        }
+        Tier::Off => set(context, &client, (None, None), true).await,
+        Tier::Freeze { studies, wait } => send(out, &client, &named(studies), Step::Freeze, wait).await,
+        Tier::Recall { studies, all: false, wait, .. } => send(out, &client, &named(studies), Step::Recall, wait).await,
+        Tier::Recall { yes, wait, .. } => {
+            let mut all = not_hot(&client).await?;
+            all.retain(|one| record(one).state() != State::Recalling);
+            let more: u64 = all.iter().map(|one| saved(record(one).bytes.unwrap_or_default())).sum();
+            out.either(&json!({"studies": all.len(), "more_bytes": more}), || {
+                format!("studies to recall: {}; they will take {} more on the volumes", all.len(), size_text(more))
+            });
+            let studies = Vec::from_iter(all.iter().filter_map(|one| one.extent.parse().ok()));
+            if yes { send(out, &client, &studies, Step::Recall, wait).await } else { dry_run(out) }
+        }
+    }
+}
+
+fn record(standing: &v1::Standing) -> v1::TierRecord {
+    standing.tier.clone().unwrap_or_default()
+}
+
+fn saved(bytes: v1::TierBytes) -> u64 {
+    bytes.hot_bytes.saturating_sub(bytes.stored_bytes)
+}
+
+/// The tier of a study, as JSON.
+pub(super) fn value(standing: &v1::Standing) -> Value {
+    let it = record(standing);
+    let (time, name) =
+        (|millis| (millis > 0).then(|| time_text(millis)), |name: &str| (!name.is_empty()).then(|| name.to_owned()));
+    json!({
+        "study": standing.extent.split_once('/').map(|(_, study)| study), "state": word(it.state()),
+        "since": time(it.since_millis), "last_used": time(it.used_millis),
+        "comes_back_to": name(&it.hot_profile), "pinned_profile": name(&standing.pinned_profile),
+        "content_bytes": it.bytes.map(|bytes| bytes.content_bytes), "stored_bytes": it.bytes.map(|bytes| bytes.stored_bytes),
+        "saved_bytes": it.bytes.map(saved),
+    })
+}
+
+fn with_sizes(standing: &v1::Standing) -> Value {
+    let (mut row, bytes) = (value(standing), record(standing).bytes);
+    row["stored"] = json!(bytes.map(|bytes| size_text(bytes.stored_bytes)));
+    row["saved"] = json!(bytes.map(|bytes| size_text(saved(bytes))));
+    row
+}
+
+/// The same in a line.
+pub(super) fn words(standing: &v1::Standing) -> String {
+    let it = record(standing);
+    match (it.state(), standing.pinned_profile.as_str()) {
+        (State::Hot, "") => "it is hot".to_owned(),
+        (State::Hot, profile) => format!("it is hot, and stays so: an operator wants it in profile {profile}"),
+        (state, _) => format!("it is {} since {}, and can be read", word(state), time_text(it.since_millis)),
+    }
+}
+
+async fn standing(client: &Client, study: &Extent) -> Result<v1::Standing, Failure> {
+    let found = standings(client, about(study)).await?.pop().filter(|it| it.objects + it.trashed > 0);
+    found.ok_or_else(|| {
+        Failure::failed("PV-NOT-FOUND", format!("nothing is stored in {study}"))
+            .hint("`pacsvault ls` lists the studies")
+    })
+}
+
+async fn not_hot(client: &Client) -> Result<Vec<v1::Standing>, Failure> {
+    let mut all = Vec::new();
+    let keep = |one: v1::Standing| {
+        if record(&one).state() != State::Hot {
+            all.push(v1::Standing {
+                extent: one.extent,
+                tier: one.tier,
+                pinned_profile: one.pinned_profile,
+                ..Default::default()
+            });
+        }
+    };
+    client.explain(about(&client.config().tenant), keep).await?;
+    Ok(all)
+}
+
+async fn summary(out: Out, client: &Client) -> Result<(), Failure> {
+    let (overview, tenant) = (client.overview().await?, client.config().tenant.as_str());
+    let own =
+        overview.policy.unwrap_or_default().tenants.into_iter().find(|own| own.name == tenant).unwrap_or_default();
+    let profile = own.cold_profile.unwrap_or(client.layout().await?.default_profile.to_string());
+    let sums = overview.tier.unwrap_or_default();
+    let bytes = sums.bytes.unwrap_or_default();
+    let value = json!({
+        "tenant": tenant, "after_s": own.cold_after_s, "profile": profile,
+        "cooling": sums.cooling, "cold": sums.cold, "recalling": sums.recalling,
+        "content_bytes": bytes.content_bytes, "stored_bytes": bytes.stored_bytes, "saved_bytes": saved(bytes),
+    });
+    out.either(&value, || {
+        let rule = match own.cold_after_s {
+            Some(after_s) => format!(
+                "a study goes cold after {} without a read or write, in profile {profile}",
+                span_text(after_s.into())
+            ),
+            None => "no study goes cold by itself; `pacsvault tier set --after 180d` changes that".to_owned(),
+        };
+        let [content, stored, hot, saved] =
+            [bytes.content_bytes, bytes.stored_bytes, bytes.hot_bytes, saved(bytes)].map(size_text);
+        format!(
+            "tenant {tenant}: {rule}\nstudies: {} cold, {} cooling, {} recalling\n\
+             cold content: {content}, which takes {stored} on the volumes instead of {hot}: {saved} saved",
+            sums.cold, sums.cooling, sums.recalling
+        )
+    });
+    Ok(())
+}
+
+/// Tells what the cold profile takes and survives, beside the default one.
+fn compare(out: Out, layout: &Layout, cold: Option<&ProfileName>) -> Result<(), Failure> {
+    let find = |name: &ProfileName| {
+        layout.profiles.get(name).ok_or_else(|| {
+            Failure::usage(format!("{name} is not a profile of this cluster"))
+                .hint("`pacsvault profile list` shows them, `pacsvault cluster set-profile` makes one")
+        })
+    };
+    let (usual, cold) = (find(&layout.default_profile)?, find(cold.unwrap_or(&layout.default_profile))?);
+    let factor = |it: &Profile| it.code.total() as f64 / it.code.data() as f64;
+    let line = |it: &Profile| {
+        format!("{} ({}) takes {:.2} times its content, and survives {}", it.name, it.code, factor(it), it.contract)
+    };
+    let is_cheaper = cold.code.is_cheaper_than(usual.code);
+    let value = json!({"default_factor": factor(usual), "cold_factor": factor(cold), "cheaper": is_cheaper});
+    out.either(&value, || format!("default: {}\ncold:    {}\n", line(usual), line(cold)));
+    if !is_cheaper {
+        remark(format!(
+            "note: {} is not cheaper than the default profile. Studies in that one are only compressed, where that pays; \
+             `pacsvault plan --profile` tells which codes this cluster could keep",
+            cold.name
+        ));
+    } else if !covers(cold.contract.failures(), &usual.contract) {
+        remark(format!("warning: cold studies will survive {}, and no longer {}", cold.contract, usual.contract));
+    }
+    Ok(())
+}
+
+async fn set(
+    context: &Context,
+    client: &Client,
+    (after_s, profile): (Option<u32>, Option<ProfileName>),
+    yes: bool,
+) -> Result<(), Failure> {
+    let (old, name) = (access::whole(client).await?, client.config().tenant.to_string());
+    let mut new = old.clone();
+    if after_s.is_some() && new.tenants.iter().all(|own| own.name != name) {
+        new.tenants.push(v1::TenantPolicy { name: name.clone(), ..v1::TenantPolicy::default() });
+    }
+    if let Some(own) = new.tenants.iter_mut().find(|own| own.name == name) {
+        (own.cold_after_s, own.cold_profile) = (after_s, profile.map(|name| name.to_string()));
+    }
+    access::replace(context, client, (&old, new), yes).await
+}
+
+/// Sends studies on their way, and perhaps waits until they are there.
+async fn send(out: Out, client: &Client, studies: &[Extent], step: Step, wait: bool) -> Result<(), Failure> {
+    let (way, end) = if step == Step::Freeze { (State::Cooling, State::Cold) } else { (State::Recalling, State::Hot) };
+    let bar = out.count_bar(studies.len() as u64);
+    for study in studies {
+        client.carry_out(&[Govern::Tier(study.clone(), step.clone()).into()]).await?;
+        bar.inc(1);
+    }
+    if !wait {
+        bar.finish_and_clear();
+        return done(out, format!("{} in the background, and readable meanwhile: `pacsvault tier status`", word(way)));
+    }
+    bar.reset();
+    for study in studies {
+        for looks in 1.. {
+            match record(&standing(client, study).await?).state() {
+                state if state == end => break,
+                state if state == way => tokio::time::sleep(LOOK_EVERY).await,
+                state => {
+                    return Err(Failure::failed(
+                        "PV-CHANGED",
+                        format!("{study} is {}: somebody has used or moved it meanwhile", word(state)),
+                    ));
+                }
+            }
+            if looks == LOOKS_QUIET {
+                bar.suspend(|| {
+                    remark(format!(
+                        "{study} is still {}; if something holds it back, `pacsvault status` tells",
+                        word(way)
+                    ))
+                });
+            }
+        }
+        bar.inc(1);
+    }
+    bar.finish_and_clear();
+    done(out, word(end))
+}
