@@ -13,6 +13,10 @@ const PEOPLE: &str = "people_prove_who_they_are_step_up_approve_and_break_the_gl
 const AUDIT: &str = "the_audit_log_tells_custody_shows_tampering_and_comes_before_content";
 const SYSLOG: &str = "rsyslog_lacks_nothing_after_a_stop_another_certificate_and_a_full_disk";
 const ERASURE: &str = "no_certificate_removes_what_must_stay_and_erasure_leaves_nothing_that_opens";
+const RESTIC: &str = "restic_alone_gives_everything_back_and_work_grows_with_what_changed";
+const DRILL: &str = "damage_planted_in_a_repository_or_on_a_medium_fails_the_drill";
+const BARE: &str = "empty_machines_the_backup_and_three_shares_give_back_the_whole_service";
+const ATTACK: &str = "after_an_attack_with_valid_rights_one_command_brings_everything_back";
 const REPORTS: &str = "a_backup_reads_all_changes_nothing_and_is_missed_when_it_fails_or_is_late";
 const KEPT: &str = "no_command_of_anybody_removes_what_is_kept_whatever_the_clocks_say";
 const TRASH: &str = "what_is_deleted_is_kept_whole_for_a_month_and_a_burst_stops_both_steps";
@@ -43,8 +47,9 @@ const CONTROLS: &[(&str, &str, &[&str])] = &[
     (
         "HIPAA 164.308(a)(7)(ii)(A) data backup plan",
         "Scheduled backups that cannot harm the vault; a late one alerts",
-        &[REPORTS],
+        &[REPORTS, RESTIC],
     ),
+    ("HIPAA 164.308(a)(7)(ii)(B), (D) disaster recovery, and testing it", "The bare restore; drills", &[BARE, DRILL]),
     ("HIPAA 164.528, GDPR 15(1)(c) who has received it", "`access-report`, `custody`", &[PEOPLE, AUDIT]),
     ("GDPR 5(1)(e) storage limitation", "`retain expire`", &[ERASURE]),
     ("GDPR 17 erasure", "`erase`, `key retire`, with [limits](retention.md#what-is-left)", &[ERASURE]),
@@ -52,7 +57,11 @@ const CONTROLS: &[(&str, &str, &[&str])] = &[
     ("GDPR 25(2) protection by default", "Nothing without a grant; the first policy is to be narrowed", &[DOORS]),
     ("GDPR 32(1)(a) pseudonymisation and encryption", "Encryption at rest and on the way", &[SEALED, TLS]),
     ("GDPR 32(1)(b) lasting integrity and availability", "Shards in several sites, repair", &[SITE, ROT]),
-    ("GDPR 32(1)(c) restoring after an incident", "The trash; the catalog from the volumes", &[TRASH, RECOVERY]),
+    (
+        "GDPR 32(1)(c) restoring after an incident",
+        "`restore`; the catalog from the volumes; backups",
+        &[ATTACK, RECOVERY, BARE],
+    ),
     ("GDPR 32(1)(d) regular testing", "Simulated disasters. Game days are yours to run", &[SEEDS]),
     ("21 CFR 900.12(c)(4) keeping mammograms", "Rules with `years_if_latest`", &[DATES, ERASURE]),
     ("DICOM PS3.15 A.5, A.6 audit trail", "Audit messages over syslog TLS", &[SYSLOG]),

@@ -1,4 +1,4 @@
-//! Backups, drills, media and the windows of the trash, as JSON and in words.
+//! Backups, drills, media, the windows of the trash, the cold tier and shares, as JSON and in words.
 
 use pacsvault_model::{
     catalog::govern::report::{self, Kind, State},
@@ -18,7 +18,8 @@ fn time(millis: u64) -> Option<String> {
 
 /// All of it as JSON.
 pub fn json(all: &v1::ProtectionReply) -> Value {
-    let media = all.media.unwrap_or_default();
+    let (media, tier) = (all.media.unwrap_or_default(), all.tier.unwrap_or_default());
+    let v1::TierBytes { hot_bytes, stored_bytes, .. } = tier.bytes.unwrap_or_default();
     let window = |it: &v1::TrashWindow| {
         json!({
             "tenant": it.tenant, "window_s": it.window_s, "bytes": it.bytes, "bytes_max": it.bytes_max,
@@ -29,6 +30,10 @@ pub fn json(all: &v1::ProtectionReply) -> Value {
         "reports": Vec::from_iter(all.reports.iter().map(|it| record(it, WallMillis(all.now_millis)))),
         "media": {"count": media.count, "failed": media.failed, "overdue": media.overdue, "next_due": time(media.next_due_millis)},
         "windows": Vec::from_iter(all.windows.iter().map(window)),
+        "tier": {
+            "cold": tier.cold, "cooling": tier.cooling, "recalling": tier.recalling, "hot_bytes": hot_bytes, "stored_bytes": stored_bytes,
+        },
+        "shares": all.shares,
     })
 }
 

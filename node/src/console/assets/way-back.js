@@ -1,4 +1,4 @@
-// The way back: how old backups and drills are, how far time travel reaches, which offline media are due.
+// The way back: how old backups and drills are, how far time travel reaches, which offline media are due, what is cold or shared.
 
 import { h } from "./dom.js";
 import { count, groups, mark, size, span, time } from "./words.js";
@@ -21,7 +21,7 @@ export function wayBack({ way_back: all }) {
   return h(
     "div.columns",
     null,
-    card("backups", "Backups and drills", repositories(all.reports)),
+    card("backups", "Backups and drills", repositories(all.reports), coldAndShared(all)),
     card("past", "Time travel and offline media", windows(all.windows), media(all.media)),
   );
 }
@@ -73,4 +73,10 @@ function media(all) {
   const marks = [all.failed > 0 && mark("bad", `${all.failed} failed`), all.overdue > 0 && mark("watch", `${all.overdue} due`)].filter(Boolean);
   const known = h("span.quiet", null, `${all.count} in the register`, all.next_due && ["; the next is due ", time(all.next_due)]);
   return [h("h3", null, "Offline media"), all.count ? h("p.others", null, marks.length ? marks : mark("good", "None is due"), known) : h("p.quiet", null, "None was exported.")];
+}
+
+function coldAndShared({ tier, shares }) {
+  const moving = [tier.cooling > 0 && `, ${tier.cooling} cooling`, tier.recalling > 0 && `, ${tier.recalling} being recalled`];
+  const saved = tier.cold > 0 && ` in ${size(tier.stored_bytes)} instead of ${size(tier.hot_bytes)}`;
+  return [h("h3", null, "Cold tier and shares"), h("p.quiet", null, `Cold studies: ${tier.cold}`, saved, moving, `. Shares in force: ${shares}.`)];
 }

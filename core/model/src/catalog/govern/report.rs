@@ -181,7 +181,15 @@ pub fn protection(view: &dyn View, layout: &Layout, now: WallMillis) -> Result<v
     let mut windows = Vec::from_iter(trash::space(view, layout, &access::policy(view)?)?.into_iter().map(window));
     windows.sort_by_key(|window| Reverse((is_filling(window), window.bytes)));
     windows.truncate(WINDOWS_MAX);
-    Ok(v1::ProtectionReply { now_millis: now.0, reports: runs(view)?, media: Some(media(view, now)?), windows })
+    let (tier, shares) = (Some(super::tier::sums(view, None)?), super::share::count(view, now)? as u64);
+    Ok(v1::ProtectionReply {
+        now_millis: now.0,
+        reports: runs(view)?,
+        media: Some(media(view, now)?),
+        windows,
+        tier,
+        shares,
+    })
 }
 
 /// Whether a trash has reached four fifths of its bound.
