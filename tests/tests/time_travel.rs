@@ -167,6 +167,7 @@ fn after_an_attack_with_valid_rights_one_command_brings_everything_back() -> any
         admin(&format!("get {} --out {dir}/after", STUDIES[0]))?;
         ensure!(files(&cluster.dir.join("after"))? == files(&cluster.dir.join("before"))?, "other bytes came back");
         ensure!(admin(&format!("restore{then}"))? == [serde_json::json!({"done": true})], "something is left to do");
+        ensure!(refusal(cluster.admin(), &format!("restore --study 1.2.3{then}"))?.contains("PV-NOT-FOUND"));
         let first = victims[0].key();
         admin(&format!("restore {first} --version 2 --yes"))?;
         ensure!(admin(&format!("head {first}"))?[0]["version"] == 2, "another version is current");

@@ -90,7 +90,10 @@ impl Repository {
 /// A finding in one line, without the screen that the library makes of its cause.
 fn told(finding: &dyn std::error::Error) -> String {
     let text = finding.to_string();
-    let what = text.split("`rustic_core`").next().unwrap_or_default().trim_end_matches([' ', ':']);
+    // Its advice is about another program.
+    let what =
+        ["`rustic_core`", "To repair"].iter().fold(&*text, |text, end| text.split(end).next().unwrap_or_default());
+    let what = what.trim_end_matches([' ', ':', '.']);
     let cause = finding.source().and_then(|cause| cause.downcast_ref::<Box<rustic_core::RusticError>>());
     cause.map_or_else(|| what.to_owned(), |cause| format!("{what}: {}", words(cause)))
 }

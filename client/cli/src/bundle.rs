@@ -63,7 +63,10 @@ pub fn backup(context: &Context, path: &Path, args: &KeyBackup) -> Result<(), Fa
             "note: no {CA_KEY} lies beside the keyring. Whoever has it must keep it: new nodes need certificates"
         ));
     }
-    files.extend(args.repo.iter().map(|repo| (REPOSITORY.to_owned(), format!("{repo}\n"))));
+    // A folder is found again from wherever the bundle is opened.
+    let whole =
+        |repo: &String| std::fs::canonicalize(repo).map_or_else(|_| repo.clone(), |path| path.display().to_string());
+    files.extend(args.repo.iter().map(|repo| (REPOSITORY.to_owned(), format!("{}\n", whole(repo)))));
     match &args.password_file {
         Some(file) => drop(files.insert(PASSWORD.to_owned(), read(file)?)),
         None => remark("note: without --password-file the bundle opens no backup of content"),

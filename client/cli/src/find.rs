@@ -146,7 +146,8 @@ async fn print(context: &Context, client: &Client, mut find: Find, args: &args::
         find.page_token = page.next_page_token;
         if is_end || found >= limit {
             if found == 0 {
-                remark("note: nothing matches");
+                let hint = if find.fuzzy { "; words are looked for in names, an ID needs PatientID=…" } else { "" };
+                remark(format!("note: nothing matches{hint}"));
             } else if !context.out.json {
                 let headers: Vec<&str> = columns.iter().map(|(header, _)| *header).collect();
                 context.out.say(table(&headers, &rows));

@@ -9,6 +9,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use pacsvault_model::ids::Uid;
+
 use super::{failure::Failure, output::shown};
 
 /// Left behind by file managers, and never anybody's document.
@@ -73,6 +75,10 @@ impl Gathered {
                     Ok(kind) if kind.is_dir() => inner.push(path),
                     Ok(kind) if kind.is_symlink() && path.is_dir() => self.pass_link(path, tops),
                     _ if is_dropping(&entry.file_name()) => self.skipped.push((path, "is a file manager's own")),
+                    _ if is_put_aside(&entry.file_name()) => {
+                        self.skipped
+                            .push((path, "is a version of a backup that did not count; name the file to store it"));
+                    }
                     _ => self.look(&path, Some(top)),
                 }
             }
@@ -122,6 +128,12 @@ fn is_dropping(name: &OsStr) -> bool {
     DROPPINGS.contains(&name.as_str()) || name.starts_with("._")
 }
 
+/// `INSTANCE~v2.dcm`. Stored with its folder, it would take the place of the image that counts.
+fn is_put_aside(name: &OsStr) -> bool {
+    let parts = name.to_str().and_then(|name| name.strip_suffix(".dcm")?.split_once("~v"));
+    parts.is_some_and(|(uid, number)| uid.parse::<Uid>().is_ok() && number.parse::<u32>().is_ok())
+}
+
 #[cfg(test)]
 mod tests {
     use std::os::unix::ffi::OsStrExt;
@@ -133,7 +145,7 @@ mod tests {
         let dir = tempfile::tempdir().expect("a directory");
         let elsewhere = tempfile::tempdir().expect("a directory");
         let path = |name: &str| dir.path().join(name);
-        for name in ["a.dcm", "Thumbs.db", "._a.dcm", ".DS_Store"] {
+        for name in ["a.dcm", "Thumbs.db", "._a.dcm", ".DS_Store", "1.2.3~v2.dcm"] {
             fs::write(path(name), "x").expect("written");
         }
         let latin = dir.path().join(OsStr::from_bytes(b"M\xfcller.dcm"));
@@ -145,12 +157,12 @@ mod tests {
         let Gathered { files, refused, skipped } = Gathered::from(&[dir.path().to_owned()]);
         let files: Vec<&Path> = files.iter().map(|found| found.path.as_path()).collect();
         assert_eq!(files, [latin.as_path(), &path("a.dcm")]);
-        assert_eq!(skipped.len(), 4);
+        assert_eq!(skipped.len(), 5);
         let refused: Vec<&Path> = refused.iter().map(|(path, _)| path.as_path()).collect();
         assert_eq!(refused, [path("dangling"), path("elsewhere"), path("socket")]);
         // Unless that folder was given, too.
         let both = Gathered::from(&[dir.path().to_owned(), elsewhere.path().to_owned()]);
-        assert_eq!((both.refused.len(), both.skipped.len()), (2, 5));
+        assert_eq!((both.refused.len(), both.skipped.len()), (2, 6));
     }
 
     #[test]

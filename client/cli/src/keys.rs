@@ -259,7 +259,10 @@ pub fn root_in(files: &[PathBuf], cluster: ClusterId) -> Result<RootKey, Failure
         [text] if RootKey::parse(text).is_some() => RootKey::parse(text),
         _ => None,
     };
-    Ok(root.map_or_else(|| shares::join(cluster, texts.iter().map(String::as_str)), Ok)?)
+    let joined = root.map_or_else(|| shares::join(cluster, texts.iter().map(String::as_str)), Ok);
+    joined.map_err(|error| {
+        Failure::from(error).hint("give different shares of one export: each says how many are needed")
+    })
 }
 
 fn import(context: &Context, path: &Path, files: &[PathBuf], generations: u32) -> Result<(), Failure> {

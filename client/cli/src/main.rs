@@ -138,7 +138,14 @@ fn main() -> ExitCode {
         Command::Status(args) => args.watch,
         _ => false,
     };
-    let context = Context { out: Out { json: cli.global.json, only_lists }, global: cli.global };
+    // Who copies the archive does not use it: cold studies stay cold.
+    let copies = match &cli.command {
+        Command::Backup(_) | Command::Drill(_) => true,
+        Command::Media(args::media::Command::Export(args)) => args.patient.is_none() && args.study.is_empty(),
+        _ => false,
+    };
+    let purpose = cli.global.purpose.clone().or_else(|| copies.then(|| "backup".to_owned()));
+    let context = Context { out: Out { json: cli.global.json, only_lists }, global: Global { purpose, ..cli.global } };
     let runtime = match tokio::runtime::Builder::new_multi_thread().enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => {

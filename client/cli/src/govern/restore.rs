@@ -22,7 +22,7 @@ use pacsvault_ports::peer::Scope;
 use pacsvault_transport::fault::invalid;
 use serde_json::json;
 
-use super::{done, dry_run, extent, of_patient, show};
+use super::{about, done, dry_run, extent, of_patient, show, standings};
 use crate::{
     Context,
     args::govern::Restore,
@@ -124,6 +124,9 @@ pub(super) async fn run(context: &Context, args: Restore) -> Result<(), Failure>
     let Tally([deleted, replaced, corrected, newer, purged], bytes) = plan(context, walk()).await?;
     let (back, when) = (deleted + replaced + corrected, time_text(time.0));
     if back + newer + purged == 0 {
+        if args.patient.is_none() {
+            check_known(&client, &extents, &when).await?;
+        }
         return done(out, format!("all is as it was at {when}"));
     }
     if !out.json {
@@ -132,6 +135,9 @@ pub(super) async fn run(context: &Context, args: Restore) -> Result<(), Failure>
             let fate = if args.delete_newer { "to be deleted" } else { "kept, unless you say --delete-newer" };
             out.say(format!("stored since then: {}, {fate}", counted(newer, "object")));
         }
+    }
+    if back + purged == 0 {
+        remark(format!("warning: nothing comes back: all that differs was not stored yet at {when}"));
     }
     if purged > 0 {
         remark(format!("warning: purged since then: {}; only a backup has that", counted(purged, "object")));
@@ -202,6 +208,18 @@ async fn version(context: &Context, args: &Restore, number: VersionNumber) -> Re
     }
     client.carry_out(&[Govern::Revert(sealed.seal.key, Point::Version(number)).into()]).await?;
     done(context.out, format!("current now: {words}"))
+}
+
+/// Refuses to call it restored that a study was absent then, and is now.
+async fn check_known(client: &Client, extents: &[Extent], when: &str) -> Result<(), Failure> {
+    for extent in extents.iter().filter(|extent| extent.collection.is_some()) {
+        if standings(client, about(extent)).await?.iter().all(|one| one.objects == 0) {
+            let failure = Failure::failed("PV-NOT-FOUND", format!("nothing is stored in {extent}, nor was at {when}"));
+            return Err(failure
+                .hint("`pacsvault ls --as-of TIME` shows what was there, `pacsvault trash list` what was deleted"));
+        }
+    }
+    Ok(())
 }
 
 /// Shows what differs, study by study. Answers the sum.
