@@ -49,6 +49,7 @@ pub enum Backup {
     )]
     Run(Run),
     /// List the snapshots, and what each is worth
+    #[command(after_help = "Example:\n  pacsvault backup list --repo /mnt/backup --password-file password")]
     List(Repo),
     /// Check that the repository has all that its snapshots name
     #[command(
