@@ -30,7 +30,9 @@ use pacsvault_ports::peer::{Class, Freshness, accepted};
 const SEEDS: u64 = 16;
 const FAULTS_FOR: Duration = Duration::from_secs(60);
 const SWEPT_WITHIN: Duration = Duration::from_secs(900);
-const WINDOW_S: u32 = 6;
+const WINDOW_S: u32 = 2;
+/// Longest pause before a restore. The clock of the trash lags while leaders change.
+const PAUSE_MS_MAX: u64 = 12_000;
 
 /// `Ok(None)`: it is surely not there.
 async fn read(client: &Coordinator, key: &ObjectKey, freshness: Freshness) -> Result<Option<Bytes>, String> {
@@ -62,7 +64,7 @@ async fn story(sim: &Sim, client: &Coordinator, number: u64) -> Option<(Receipt,
     if let Ok(Some(past)) = read(client, &key, Freshness::AsOf(then)).await {
         assert_eq!(past, content(&key), "the past of {key}");
     }
-    sim.wait(Duration::from_millis(number * 1_700 % (u64::from(WINDOW_S) * 2_000))).await;
+    sim.wait(Duration::from_millis(number * 1_700 % PAUSE_MS_MAX)).await;
     let outcomes = client.propose(vec![Govern::Revert(key.clone(), Point::Time(then)).into()]).await.ok()?;
     match accepted(&outcomes) {
         Ok(()) => Some((receipt, true)),
