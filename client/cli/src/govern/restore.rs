@@ -18,7 +18,7 @@ use pacsvault_model::{
     ids::{Extent, ObjectKey, VersionNumber, WallMillis},
     wire::{parse, v1},
 };
-use pacsvault_ports::peer::Scope;
+use pacsvault_ports::peer::{Class, Scope};
 use pacsvault_transport::fault::invalid;
 use serde_json::json;
 
@@ -198,15 +198,20 @@ async fn version(context: &Context, args: &Restore, number: VersionNumber) -> Re
     let (client, [name]) = (context.connect()?, &args.names[..]) else {
         return Err(Failure::usage("--version is one of an object: give its key"));
     };
-    let sealed = client.lookup(&parse_key(name, &client.config().tenant)?, Some(number)).await?;
-    let words = format!("version {number} of {}, stored {}", sealed.key(), time_text(sealed.time.0));
+    let key = parse_key(name, &client.config().tenant)?;
+    let (stored, words) = match client.lookup(&key, Some(number)).await {
+        Ok(sealed) => (sealed.seal.key, format!("version {number} of {key}, stored {}", time_text(sealed.time.0))),
+        // Only its record tells what the catalog calls a document.
+        Err(fault) if fault.class == Class::NotFound && key.document().is_none() => {
+            (key.clone(), format!("version {number} of {key}, out of the trash"))
+        }
+        Err(fault) => return Err(fault.into()),
+    };
     if !args.yes {
-        context.out.either(&json!({"key": sealed.key().to_string(), "version": number.0}), || {
-            format!("to be current: {words}")
-        });
+        context.out.either(&json!({"key": key.to_string(), "version": number.0}), || format!("to be current: {words}"));
         return dry_run(context.out);
     }
-    client.carry_out(&[Govern::Revert(sealed.seal.key, Point::Version(number)).into()]).await?;
+    client.carry_out(&[Govern::Revert(stored, Point::Version(number)).into()]).await?;
     done(context.out, format!("current now: {words}"))
 }
 
