@@ -44,7 +44,9 @@ fn governed(tenant: v1::TenantPolicy) -> Replica {
 fn governed_in(version: u32, tenant: v1::TenantPolicy) -> Replica {
     let mut replica = Replica::with_cluster();
     replica.apply(START, upgrade_to(version));
-    done(&mut replica, set(policy(0, tenant)));
+    let mut first = policy(0, tenant);
+    first.grants.retain(|grant| version > 3 || grant.to != "backup/*");
+    done(&mut replica, set(first));
     replica.sealed(START, seal(KEY, "first", instance(START, 1)));
     replica.sealed(START, seal(KEY, "second", instance(START, 2)));
     replica
