@@ -6,10 +6,10 @@ use pacsvault_model::{
     catalog::{
         Command, Outcome, Rejection, Seal,
         command::{Rewrap, Wrapped},
-        govern::{Govern, approval, recovery, tier::Step},
+        govern::{Govern, approval, keep, recovery, tier::Step},
         query,
     },
-    documents::{CORRECTION, correction_of, is_disposable},
+    documents::{CORRECTION, SERIES_INDEX, correction_of, is_disposable},
     ids::{Extent, ObjectKey, VersionNumber},
     origin::{PERSON, Principal},
     policy::{Need, Within},
@@ -85,8 +85,11 @@ impl Asking<'_> {
             return Ok(Reply::Propose(vec![outcome; proposal.commands.len()]));
         }
         for command in proposal.iter() {
-            if let Command::Rewrap(rewrap) = command {
-                self.check_rewrap(rewrap)?;
+            match command {
+                Command::Rewrap(rewrap) => self.check_rewrap(rewrap)?,
+                Command::Seal(seal) => self.check_index(seal)?,
+                Command::Stage(stage) => self.check_index(&stage.seal)?,
+                _ => {}
             }
         }
         if is_forwarded {
@@ -191,6 +194,16 @@ impl Asking<'_> {
         let newer = query::lookup(view.as_ref(), key, None)?.filter(|newest| Some(newest.version) > version);
         let found = query::lookup(view.as_ref(), key, version)?.or(newer);
         Ok(if found.is_some_and(|it| is_disposable(&it.seal.media_type)) { Need::STORE } else { Need::DELETE })
+    }
+
+    /// A gateway writes the index of a series seconds after it has seen the images. By then their study may be erased, and the index
+    /// would bring its patient back.
+    fn check_index(&self, seal: &Seal) -> Result<(), Error> {
+        let is_index = seal.media_type == SERIES_INDEX && seal.key.document().is_some();
+        if is_index && keep::objects_in(self.governance.view()?.as_ref(), &Extent::of(&seal.key))? == 0 {
+            return Err(rejected(&Rejection::NotAllowed("a study without content has no index".to_owned())).into());
+        }
+        Ok(())
     }
 
     /// Nonsense in the place of a key would be a deletion. A node with keys can tell.
