@@ -13,7 +13,8 @@ const FILES: [&str; 5] = [
     "pacsvault/v1/records.proto",
 ];
 /// Messages that people edit as TOML, or read in a backup.
-const EDITED: [&str; 7] = ["Policy", "Oidc", "Grant", "TenantPolicy", "RetentionRule", "Report", "ReportRecord"];
+const EDITED: [&str; 9] =
+    ["Policy", "Oidc", "Grant", "KeyPair", "BucketGrant", "TenantPolicy", "RetentionRule", "Report", "ReportRecord"];
 /// Their fields that came after version 3 of commands.
 const LATER: &[&str] = &["TenantPolicy.trash_bytes_max", "TenantPolicy.cold_after_s", "TenantPolicy.cold_profile"];
 
@@ -29,8 +30,8 @@ fn main() -> Result<(), Box<dyn Error>> {
     let builder = EDITED.iter().fold(builder, |it, name| it.type_attribute(format!(".pacsvault.v1.{name}"), as_toml));
     // An empty list in the file would be in the way of whoever adds its first table.
     let unless_empty = "#[serde(skip_serializing_if = \"Vec::is_empty\")]";
-    let builder =
-        builder.field_attribute("Policy.tenants", unless_empty).field_attribute("TenantPolicy.rules", unless_empty);
+    let lists = ["Policy.tenants", "Policy.key_pairs", "TenantPolicy.rules"];
+    let builder = lists.iter().fold(builder, |it, field| it.field_attribute(field, unless_empty));
     // The audit log tells a policy as JSON. While a field of a later version is unset, that must be what the earlier release writes.
     let unless_unset = "#[serde(skip_serializing_if = \"Option::is_none\")]";
     let builder = LATER.iter().fold(builder, |it, field| it.field_attribute(field, unless_unset));

@@ -1,7 +1,7 @@
 //! How content travels: one type for each kind of caller. [`Client::connect`](crate::Client::connect) chooses by the certificate.
 
-use futures::{StreamExt, stream};
-use pacsvault_coordinator::{Coordinator, GetQuery, PutHeader, ShardCheck};
+use futures::StreamExt;
+use pacsvault_coordinator::{Coordinator, GetQuery, PutHeader, ShardCheck, Stored};
 use pacsvault_model::{
     catalog::SealedInstance,
     encryption::content_bytes,
@@ -73,7 +73,8 @@ impl Content for Direct {
                 watch(sent);
             }
             let stored = upload.finish().await?;
-            Ok(Acked { receipt: stored.receipt, signed: stored.signed, first: stored.first, attempts: 1 })
+            let Stored { receipt, signed, first, sealed } = stored;
+            Ok(Acked { receipt, signed, first, attempts: 1, is_null: sealed.terms.is_null })
         })
     }
 
@@ -94,12 +95,7 @@ impl Content for Direct {
     }
 
     fn get(&self, query: GetQuery) -> BoxFuture<'_, Result<Reading, Fault>> {
-        Box::pin(async move {
-            let download = self.0.get(query).await?;
-            let sealed = download.sealed().clone();
-            let pieces = stream::unfold(download, async |mut download| Some((download.next().await?, download)));
-            Ok(Reading::new(sealed, pieces))
-        })
+        Box::pin(async move { self.0.get(query).await.map(Reading::from) })
     }
 
     fn verify<'a>(&'a self, sealed: &'a SealedInstance) -> BoxFuture<'a, Result<Vec<ShardCheck>, Fault>> {

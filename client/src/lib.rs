@@ -18,6 +18,7 @@
 
 pub mod admin;
 pub mod audit;
+pub mod buckets;
 pub mod client;
 pub mod config;
 mod connection;

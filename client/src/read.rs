@@ -8,8 +8,11 @@ use std::{
 };
 
 use bytes::Bytes;
-use futures::{Stream, StreamExt, stream::BoxStream};
-use pacsvault_coordinator::GetQuery;
+use futures::{
+    Stream, StreamExt,
+    stream::{self, BoxStream},
+};
+use pacsvault_coordinator::{Download, GetQuery};
 use pacsvault_model::catalog::SealedInstance;
 use pacsvault_ports::peer::Fault;
 
@@ -54,6 +57,13 @@ impl Reading {
             pieces.push(piece?);
         }
         if pieces.len() == 1 { Ok(pieces.swap_remove(0)) } else { Ok(pieces.concat().into()) }
+    }
+}
+
+impl From<Download> for Reading {
+    fn from(download: Download) -> Self {
+        let sealed = download.sealed().clone();
+        Self::new(sealed, stream::unfold(download, async |mut download| Some((download.next().await?, download))))
     }
 }
 

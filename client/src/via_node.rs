@@ -207,6 +207,10 @@ fn malformed(invalid: &Invalid) -> Fault {
 
 /// One attempt at a write, through the present host.
 async fn put(connection: &Connection, header: PutHeader, pieces: Pieces, watch: Watch<'_>) -> Result<Acked, Fault> {
+    if header.bucket.is_some() {
+        let text = "writes as S3 means them need a gateway's certificate and keys; they do not go through a node";
+        return Err(Fault::new(Class::Reject, "PV-UNSUPPORTED", text));
+    }
     let (key, size) = (header.key.clone(), header.declared_size_bytes);
     let (sent, (ended, mut ends)) = (Arc::<Sent>::default(), oneshot::channel());
     let host = connection.host().await?;
@@ -244,7 +248,7 @@ async fn put(connection: &Connection, header: PutHeader, pieces: Pieces, watch: 
         return Err(Fault::new(Class::Unknown, "PV-WRONG-RECEIPT", text));
     }
     connection.coordinator.note_write(&key, receipt.index);
-    Ok(Acked { receipt, signed: stored.signed.to_vec(), first: stored.first, attempts: 1 })
+    Ok(Acked { receipt, signed: stored.signed.to_vec(), first: stored.first, attempts: 1, is_null: false })
 }
 
 /// What went out.

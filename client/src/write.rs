@@ -29,6 +29,8 @@ pub struct Acked {
     pub first: bool,
     /// Attempts it took.
     pub attempts: u32,
+    /// It was written into a bucket whose versioning is off.
+    pub is_null: bool,
 }
 
 impl Client {

@@ -108,6 +108,7 @@ impl Script {
             origin: Origin::new(Principal::Gateway("main".to_owned()), RequestId::new(1)),
             deleted: None,
             highest: None,
+            terms: pacsvault_model::wire::v1::Terms::default(),
             moved: BTreeMap::new(),
             details: None,
         };

@@ -341,7 +341,7 @@ impl Run<'_> {
         let layout = self.client.layout().await.ok()?;
         let profile = self.args.profile.as_ref().unwrap_or(&layout.default_profile);
         let promised = &layout.profiles.get(profile)?.contract;
-        let acked = Acked { receipt, signed, first: false, attempts: 0 };
+        let acked = Acked { receipt, signed, first: false, attempts: 0, is_null: false };
         let known =
             if covers(&acked.receipt.survives, promised) { Known::Stored(Box::new(acked)) } else { Known::Weaker };
         Some(known)

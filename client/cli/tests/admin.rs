@@ -140,6 +140,7 @@ fn sealed() -> SealedInstance {
         origin: Origin::new(Principal::Gateway("main".to_owned()), RequestId::new(1)),
         deleted: None,
         highest: None,
+        terms: pacsvault_model::wire::v1::Terms::default(),
         moved: BTreeMap::new(),
         details: None,
     }

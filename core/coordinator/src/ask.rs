@@ -345,12 +345,19 @@ impl Asking<'_> {
 fn patience(options: &Options, request: &Request) -> Option<Duration> {
     match request {
         Request::Lookup(_) | Request::Layout(_) | Request::Access(_) => Some(options.lookup_patience),
-        Request::List(_) | Request::Find(_) | Request::Locate(_) => Some(options.change_patience),
+        Request::List(_)
+        | Request::Find(_)
+        | Request::Locate(_)
+        | Request::ListBuckets(_)
+        | Request::ListObjects(_)
+        | Request::ListUploads(_)
+        | Request::FindKeyPair(_) => Some(options.change_patience),
         Request::Propose(proposal) => {
             let named = |command: &EncodedCommand| {
                 matches!(
                     command.command(),
                     Command::Seal(_)
+                        | Command::Put(_)
                         | Command::Stage(_)
                         | Command::Settle(_)
                         | Command::Delete { version: Some(_), .. }

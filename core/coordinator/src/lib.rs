@@ -41,7 +41,11 @@ mod stripe;
 mod suspects;
 mod verify;
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeSet,
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
 
 use pacsvault_keys::{Keyring, Keys};
 use pacsvault_model::{
@@ -52,7 +56,7 @@ use pacsvault_model::{
     limits::{COMMANDS_PER_ENTRY_MAX, LIST_ROWS_MAX},
     origin::{Origin, Principal, RequestId},
     receipt::Receipt,
-    wire::Proposal,
+    wire::{Proposal, v1},
 };
 use pacsvault_ports::{
     env::{SharedEnv, blocking},
@@ -167,6 +171,10 @@ pub struct PutHeader {
     pub declared_digest: Option<Digest>,
     /// The person or system that it is stored for, such as a modality; empty: the writer itself.
     pub on_behalf_of: String,
+    /// Set: it is written as S3 means it ([`pacsvault_model::catalog::govern::bucket::Put`]). Not through a node.
+    pub bucket: Option<v1::PutOptions>,
+    /// With `bucket`: attributes that are known only when the content has ended, such as its checksum.
+    pub late_attributes: Option<Arc<OnceLock<Vec<Attribute>>>>,
 }
 
 impl PutHeader {
@@ -181,6 +189,8 @@ impl PutHeader {
             declared_size_bytes: None,
             declared_digest: None,
             on_behalf_of: String::new(),
+            bucket: None,
+            late_attributes: None,
         }
     }
 }
@@ -274,7 +284,10 @@ impl Coordinator {
     }
 
     /// Keys to open content.
-    fn keyring(&self) -> Result<Arc<Keyring>, Fault> {
+    ///
+    /// # Errors
+    /// `PV-NO-KEYS`.
+    pub fn keyring(&self) -> Result<Arc<Keyring>, Fault> {
         self.cluster.options.keys.to_read()
     }
 
@@ -300,12 +313,25 @@ impl Coordinator {
 
     /// Begins a read.
     pub async fn get(&self, query: GetQuery) -> Result<Download, Fault> {
-        let mut sealed = self.lookup(&query.key, query.version, query.freshness).await?;
-        sealed.details = Some(self.details(&sealed)?);
-        let key = self.keyring()?.open(&sealed.seal.key, &sealed.seal.encryption)?;
-        let mut download = Download::new(self.cluster.clone(), sealed, key, query.offset_bytes, query.len_bytes)?;
+        let sealed = self.lookup(&query.key, query.version, query.freshness).await?;
+        let mut download = self.read(sealed, query.offset_bytes, query.len_bytes)?;
         download.freshness = query.freshness;
         Ok(download)
+    }
+
+    /// Begins to read a version that was looked up or listed; to its end, unless a length is given.
+    ///
+    /// # Errors
+    /// The keys do not open it, or the range begins behind its end.
+    pub fn read(
+        &self,
+        mut sealed: SealedInstance,
+        offset_bytes: u64,
+        len_bytes: Option<u64>,
+    ) -> Result<Download, Fault> {
+        sealed.details = Some(self.details(&sealed)?);
+        let key = self.keyring()?.open(&sealed.seal.key, &sealed.seal.encryption)?;
+        Download::new(self.cluster.clone(), sealed, key, offset_bytes, len_bytes)
     }
 
     /// Finds one sealed instance. `NotFound` when it is not stored or deleted. Writes of this coordinator to the key are
@@ -323,12 +349,14 @@ impl Coordinator {
     /// One page of a listing. Without keys details are absent.
     pub async fn list(&self, mut list: List) -> Result<ListPage, Fault> {
         list.freshness = self.cluster.with_own(list.freshness);
-        let mut page = *self.cluster.ask(list).await?;
-        let Ok(keyring) = self.keyring() else { return Ok(page) };
-        let open = move || {
-            page.instances = page.instances.into_iter().map(|sealed| opened(Some(&keyring), sealed)).collect();
-            page
-        };
+        let page = *self.cluster.ask(list).await?;
+        Ok(ListPage { instances: self.open_all(page.instances).await?, ..page })
+    }
+
+    /// The records with their details, as far as the keys here tell them.
+    pub async fn open_all(&self, records: Vec<SealedInstance>) -> Result<Vec<SealedInstance>, Fault> {
+        let Ok(keyring) = self.keyring() else { return Ok(records) };
+        let open = move || records.into_iter().map(|sealed| opened(Some(&keyring), sealed)).collect();
         let stopping = || Fault::new(Class::Retry, "PV-STOPPING", "this process is stopping; ask elsewhere");
         blocking(self.cluster.env.as_ref(), open).await.ok_or_else(stopping)
     }

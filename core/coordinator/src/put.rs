@@ -12,13 +12,14 @@ use bytes::{Bytes, BytesMut};
 use futures::channel::oneshot;
 use pacsvault_keys::Writing;
 use pacsvault_model::{
-    catalog::{Command, Outcome, Rejection, Seal, SealedInstance, StripeSeal},
+    catalog::{Command, Outcome, Rejection, Seal, SealedInstance, StripeSeal, govern::bucket::Put},
     codec::Coder,
     encryption::Encryption,
     ids::{Digest, InstanceId, ProfileName, StripeIndex},
     layout::{Layout, Profile, profile::Code, survival::covers},
     limits::{MEDIA_TYPE_BYTES_MAX, STRIPES_MAX},
     shard::{Label, ObjectLabel},
+    wire::v1,
 };
 use pacsvault_ports::{
     env::{MonoTime, blocking},
@@ -179,8 +180,9 @@ impl Upload {
             let stripe_bytes = form.cut(self.next_stripe, stored_max);
             let room = stripe_bytes - self.filling.content.len();
             let taken = bytes.split_to(room.min(bytes.len()));
-            let all_came =
-                self.header.declared_size_bytes.map(|declared| declared == self.size_bytes && bytes.is_empty());
+            // With late attributes the last stripe waits for the end, since its label has them.
+            let known_size = self.header.declared_size_bytes.filter(|_| self.header.late_attributes.is_none());
+            let all_came = known_size.map(|declared| declared == self.size_bytes && bytes.is_empty());
             if self.filling.content.is_empty()
                 && let Some(is_last) = all_came
                 && (taken.len() == stripe_bytes || is_last)
@@ -235,6 +237,7 @@ impl Upload {
     pub async fn finish(mut self) -> Result<Stored, Fault> {
         self.end().await?;
         if self.next_stripe == 1
+            && self.header.bucket.is_none()
             && let Some(placed) = self.placed.take()
             && let Ok(stripe) = placed.await
             && let layout = self.coordinator.cluster.layout().await?
@@ -245,7 +248,7 @@ impl Upload {
             return self.coordinator.stage(seal, &layout, expected, written(only)).await;
         }
         let (seal, layout) = self.durable().await?;
-        self.coordinator.seal(seal, &layout).await
+        self.coordinator.seal(seal, self.header.bucket, &layout).await
     }
 
     /// Ends the content and waits for every stripe: all is durable as [`Upload::finish`] demands it, and nothing of it
@@ -269,6 +272,13 @@ impl Upload {
                 self.size_bytes
             );
             return Err(Fault::new(Class::Reject, "PV-SIZE-MISMATCH", text));
+        }
+        if let Some(late) = self.header.late_attributes.clone()
+            && let plan = self.plan().await?
+            && let Form::Content(writing) = &plan.form
+        {
+            let writing = writing.with_attributes(late.get().map_or(&[], Vec::as_slice))?;
+            self.plan = Some(Plan { form: Form::Content(Arc::new(writing)), ..plan });
         }
         if !self.filling.content.is_empty() || self.next_stripe == 0 {
             let rest = std::mem::take(&mut self.filling.content).freeze();
@@ -467,9 +477,18 @@ fn keeps_floor(sealed: &SealedInstance, layout: &Layout) -> bool {
 }
 
 impl Coordinator {
-    pub(crate) async fn seal(&self, seal: Seal, layout: &Layout) -> Result<Stored, Fault> {
+    pub(crate) async fn seal(
+        &self,
+        seal: Seal,
+        bucket: Option<v1::PutOptions>,
+        layout: &Layout,
+    ) -> Result<Stored, Fault> {
         let strict = seal.strict;
-        match self.propose_seal(seal).await? {
+        let command = match bucket {
+            Some(options) => Command::Put(Box::new(Put { seal, options })),
+            None => Command::Seal(Box::new(seal)),
+        };
+        match self.propose_seal(command).await? {
             Some(Outcome::Sealed { sealed, .. }) if sealed.deleted.is_some() => {
                 let text = format!(
                     "{} was written by this attempt and deleted since; write it again as a new attempt",
@@ -513,11 +532,11 @@ impl Coordinator {
 
     /// What the catalog says to `seal`. An attempt from the future is proposed again for a while: when all clocks were set, or
     /// all machines slept, the cluster's time follows within a few heartbeats.
-    async fn propose_seal(&self, seal: Seal) -> Result<Option<Outcome>, Fault> {
+    async fn propose_seal(&self, seal: Command) -> Result<Option<Outcome>, Fault> {
         let env = &self.cluster.env;
         let began = env.now().0;
         loop {
-            let outcome = self.propose(vec![Command::Seal(Box::new(seal.clone()))]).await?.into_iter().next();
+            let outcome = self.propose(vec![seal.clone()]).await?.into_iter().next();
             let ahead = matches!(outcome, Some(Outcome::Rejected(Rejection::ClockAhead { .. })));
             if !ahead || env.now().0.saturating_sub(began) >= CLOCKS_FOLLOW {
                 return Ok(outcome);

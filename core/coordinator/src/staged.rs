@@ -78,7 +78,7 @@ impl Coordinator {
         }
         let sealing = async {
             let written = if let Some(written) = written { written } else { writing.await };
-            self.seal(Seal { stripes: vec![written?.stripe], ..seal.clone() }, layout).await
+            self.seal(Seal { stripes: vec![written?.stripe], ..seal.clone() }, None, layout).await
         };
         match sealing.await {
             Err(fault) if fault.class != Class::Unknown && ((stands && !self.withdraw(&seal).await) || doubtful) => {

@@ -23,7 +23,7 @@ use pacsvault_model::{
     },
     encryption::{Details, Encryption, GENERATION_BYTES, generation},
     ids::{ClusterId, Digest, DocumentName, InstanceId, Leaf, ObjectKey, Place, Tenant, Uid, WallMillis},
-    limits::{ATTRIBUTES_BYTES_MAX, DETAILS_BYTES_MAX},
+    limits::{ATTRIBUTES_BYTES_MAX, details_bytes_max},
     wire::v1,
 };
 use prost::Message;
@@ -89,7 +89,7 @@ pub struct Keyring {
 }
 
 /// One attempt to write a content: what it encrypts with, and what its record will say.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct Writing {
     /// Encrypts the content.
     pub content: ContentKey,
@@ -201,10 +201,7 @@ impl Keyring {
             _ => Ok(Bytes::new()),
         };
         let details = Details { digest: Digest([0; 32]), document: key.document().cloned(), attributes: own };
-        let length = v1::Details::from(&details).encoded_len() + DETAILS_MORE;
-        if length > DETAILS_BYTES_MAX {
-            return Err(Error::TooLong { length, most: DETAILS_BYTES_MAX });
-        }
+        check_details(key, &details)?;
         Ok(Writing {
             content: ContentKey(Secret::new(random)),
             attempt,
@@ -285,6 +282,30 @@ impl Keyring {
         String::from_utf8(text.get(16..)?.to_vec()).ok()
     }
 
+    /// Tags of an object in a bucket, or what an upload is to become. It outlives generations.
+    pub fn seal_text(&self, tenant: &Tenant, text: &str) -> Bytes {
+        encrypt(&self.names.derive("bucket text", tenant.as_str().as_bytes()), &[], text.as_bytes()).into()
+    }
+
+    /// What [`Keyring::seal_text`] was given.
+    pub fn open_text(&self, tenant: &Tenant, sealed: &[u8]) -> Option<String> {
+        String::from_utf8(decrypt(&self.names.derive("bucket text", tenant.as_str().as_bytes()), &[], sealed).ok()?)
+            .ok()
+    }
+
+    /// The secret of the key pair with this ID, encrypted, in hexadecimal digits. It outlives generations.
+    pub fn seal_secret(&self, id: &str, secret: &str) -> String {
+        let sealed = encrypt(&self.names.derive("key pair", id.as_bytes()), &[], secret.as_bytes());
+        sealed.iter().map(|byte| format!("{byte:02x}")).collect()
+    }
+
+    /// What [`Keyring::seal_secret`] was given.
+    pub fn open_secret(&self, id: &str, sealed: &str) -> Option<String> {
+        let byte = |at| u8::from_str_radix(sealed.get(at..at + 2)?, 16).ok();
+        let sealed: Vec<u8> = (0..sealed.len()).step_by(2).map(byte).collect::<Option<_>>()?;
+        String::from_utf8(decrypt(&self.names.derive("key pair", id.as_bytes()), &[], &sealed).ok()?).ok()
+    }
+
     /// The present generation, and a key that follows from it for the search database of one node. Whoever loses the generation loses
     /// the database, which can be made again.
     pub fn for_search(&self, now: WallMillis, node: &[u8]) -> (u32, Secret) {
@@ -310,6 +331,11 @@ impl Keyring {
         let text = self.decrypt(tenant, &context, &old.encrypted)?;
         self.encrypt(present, tenant, &context, &text).map(Some)
     }
+}
+
+fn check_details(key: &ObjectKey, details: &Details) -> Result<(), Error> {
+    let (length, most) = (v1::Details::from(details).encoded_len() + DETAILS_MORE, details_bytes_max(key));
+    if length > most { Err(Error::TooLong { length, most }) } else { Ok(()) }
 }
 
 fn read(text: &[u8]) -> Result<v1::Details, Error> {
@@ -346,6 +372,16 @@ impl Writing {
     /// The key under which the catalog will have it.
     pub fn catalog_key(&self) -> &ObjectKey {
         &self.key
+    }
+
+    /// The same with further attributes of this content alone.
+    ///
+    /// # Errors
+    /// [`Error::TooLong`].
+    pub fn with_attributes(&self, more: &[Attribute]) -> Result<Self, Error> {
+        let mut writing = self.clone();
+        writing.details.attributes.extend_from_slice(more);
+        check_details(&self.key, &writing.details).map(|()| writing)
     }
 
     /// The details of content with this BLAKE3 before they are encrypted: an encoded `v1::Details`.

@@ -7,6 +7,8 @@ use crate::ids::{Leaf, ObjectKey, Tenant, Uid};
 pub const SERIES_INDEX: &str = "application/vnd.pacsvault.series-index";
 /// What a program keeps for a while for itself, such as a benchmark.
 pub const SCRATCH: &str = "application/vnd.pacsvault.scratch";
+/// In a bucket: an empty version that says that its object is deleted.
+pub const DELETE_MARKER: &str = "application/vnd.pacsvault.delete-marker";
 /// The correction of a study: its attributes count in place of those of all images of the study. Its versions are the history of that.
 pub const CORRECTION: &str = "application/vnd.pacsvault.correction";
 /// Other Patient IDs. In a correction: the IDs in the images that it is meant for, with `\` between them. Without it, all are meant.

@@ -511,6 +511,16 @@ impl Extent {
         Self { tenant: tenant.clone(), collection: Some(Collection::Study(study)) }
     }
 
+    /// One bucket.
+    pub fn of_bucket(tenant: &Tenant, bucket: BucketName) -> Self {
+        Self { tenant: tenant.clone(), collection: Some(Collection::Bucket(bucket)) }
+    }
+
+    /// The bucket that it is, if it is one.
+    pub fn bucket(&self) -> Option<&BucketName> {
+        if let Some(Collection::Bucket(bucket)) = &self.collection { Some(bucket) } else { None }
+    }
+
     /// The study that it is, if it is one.
     pub fn study(&self) -> Option<&Uid> {
         if let Some(Collection::Study(study)) = &self.collection { Some(study) } else { None }
@@ -551,6 +561,16 @@ impl ObjectKey {
     /// The key of something in a study.
     pub fn in_study(tenant: Tenant, study: Uid, leaf: Leaf) -> Self {
         Self { tenant, place: Place::Study { study, leaf } }
+    }
+
+    /// Of an object in a bucket.
+    pub fn in_bucket(tenant: Tenant, bucket: BucketName, name: ObjectName) -> Self {
+        Self { tenant, place: Place::Bucket { bucket, name } }
+    }
+
+    /// Its name in its bucket, if it is in one.
+    pub fn object(&self) -> Option<&ObjectName> {
+        if let Place::Bucket { name, .. } = &self.place { Some(name) } else { None }
     }
 
     /// Study Instance UID, unless it is an object in a bucket.

@@ -1,5 +1,7 @@
 //! Limits: every bound in one place, each with the arithmetic that justifies it.
 
+use crate::ids::ObjectKey;
+
 /// Most content bytes in one stripe. 16 MiB / 4 data shards = 4 MiB per shard: one sequential disk write of a
 /// few milliseconds, and sixteen clients hold 16 × 16 MiB × 1.5 = 384 MiB of stripes in memory at worst.
 pub const STRIPE_BYTES_MAX: u64 = 16 << 20;
@@ -35,3 +37,11 @@ pub const LIST_ROWS_MAX: usize = 1_000;
 /// Most bytes of the label in a shard's header: a key of at most 1.1 KiB, details of 1 KiB, some short names, and attributes that
 /// instances share, if there is room.
 pub const LABEL_BYTES_MAX: usize = 4 << 10;
+/// Most bytes of the name and the details of an object in a bucket, together: S3 allows a name of 1 KiB and metadata of 2 KiB. All else
+/// in a label has at most 700 bytes.
+const NAME_AND_DETAILS_BYTES_MAX: usize = LABEL_BYTES_MAX - 768;
+
+/// Most bytes of the details under this key, encrypted. More than [`DETAILS_BYTES_MAX`] need version 5 of commands.
+pub fn details_bytes_max(key: &ObjectKey) -> usize {
+    key.object().map_or(DETAILS_BYTES_MAX, |name| NAME_AND_DETAILS_BYTES_MAX - name.as_str().len())
+}

@@ -5,14 +5,17 @@
 //! - Through a gateway nobody may more than the gateway.
 //! - Some operator's certificate can always change the policy, also while the provider of tokens is away.
 
+pub mod key_pair;
+
 use std::collections::BTreeSet;
 
 use prost::Message;
 
-use crate::catalog::govern::{GOVERNANCE_VERSION, HISTORY_VERSION};
-use crate::ids::{NodeName, ProfileName, Tenant};
+use crate::catalog::govern::{BUCKETS_VERSION, GOVERNANCE_VERSION, HISTORY_VERSION};
+use crate::ids::{BucketName, Extent, NodeName, ProfileName, Tenant};
 use crate::origin::{ON_BEHALF_OF_BYTES_MAX, Principal};
 use crate::wire::{Invalid, Parsed, text, v1};
+use key_pair::S3;
 
 /// All roles.
 pub const ROLES: [&str; 7] = ["reader", "writer", "curator", "auditor", "operator", "emergency", BACKUP];
@@ -67,6 +70,8 @@ impl Need {
     pub const OPERATE: Self = Self::of("operate", &["operator"]);
     /// Changes the policy, empties the trash, gives up nodes.
     pub const CONTROL: Self = Self { destructive: true, ..Self::OPERATE };
+    /// Overrides Object Lock in governance mode.
+    pub const BYPASS_GOVERNANCE: Self = Self::CONTROL.to("bypass-governance");
     /// Takes emergency access.
     pub const EMERGENCY: Self = Self::of("emergency", &["emergency"]);
 
@@ -89,8 +94,17 @@ pub enum Within<'a> {
     Anywhere,
     /// In this one.
     Tenant(&'a Tenant),
+    /// In this tenant; to a key pair, in this bucket of it.
+    Bucket(&'a Tenant, &'a BucketName),
     /// In [`ALL`].
     Cluster,
+}
+
+impl<'a> Within<'a> {
+    /// For what concerns `extent`.
+    pub fn of(extent: &'a Extent) -> Self {
+        extent.bucket().map_or(Self::Tenant(&extent.tenant), |bucket| Self::Bucket(&extent.tenant, bucket))
+    }
 }
 
 /// What a verified token says.
@@ -208,6 +222,9 @@ impl Policy {
 
     /// The version of commands that is needed to read all that it says.
     pub fn commands_version(&self) -> u32 {
+        if !self.0.key_pairs.is_empty() || self.0.revoked.iter().any(|subject| kind_of(subject) == S3) {
+            return BUCKETS_VERSION;
+        }
         let is_new = self.0.tenants.iter().any(|own| own.trash_bytes_max.is_some());
         let is_new =
             is_new || self.0.tenants.iter().any(|own| own.cold_after_s.is_some() || own.cold_profile.is_some());
@@ -293,7 +310,9 @@ impl Policy {
         self.admit(asker)?;
         let reaches = |grant: &&v1::Grant| match within {
             Within::Anywhere => true,
-            Within::Tenant(tenant) => grant.tenant == ALL || grant.tenant == tenant.as_str(),
+            Within::Tenant(tenant) | Within::Bucket(tenant, _) => {
+                grant.tenant == ALL || grant.tenant == tenant.as_str()
+            }
             Within::Cluster => grant.tenant == ALL,
         };
         // Answers whether the role is granted for unattended use.
@@ -304,13 +323,22 @@ impl Policy {
         };
         // What a gateway passes on in an emergency is reading.
         let of_certificate = if need == Need::EMERGENCY { Need::READ } else { need };
+        let key_pair = asker.door.as_ref().and_then(|door| door.strip_prefix(S3)?.strip_prefix('/'));
         let mut may_destroy = match (&asker.principal, &asker.person) {
+            // No gateway is an operator. For a key pair that is one, it deletes.
+            (gateway @ Principal::Gateway(_), None) if key_pair.is_some() && need == Need::BYPASS_GOVERNANCE => {
+                holds(&gateway.to_string(), &[], Need::DELETE)?
+            }
             (Principal::Node(_), _) | (Principal::Operator(_) | Principal::Auditor(_), Some(_)) => true,
             (principal, Some(_)) => holds(&principal.to_string(), &[], of_certificate)?,
             (principal, None) => holds(&principal.to_string(), &[], need)?,
         };
-        if let Some(door) = &asker.door {
-            may_destroy = holds(door, &[], need)?;
+        match (&asker.door, key_pair) {
+            (Some(door), None) => may_destroy = holds(door, &[], need)?,
+            (Some(door), Some(name)) if !self.key_pair_may(name, need, within) => {
+                return Err(Denial::NoRole(door.clone()));
+            }
+            _ => {}
         }
         if let Some(person) = &asker.person {
             holds(&person.subject, &person.groups, need)?;
@@ -402,7 +430,8 @@ impl TryFrom<v1::Policy> for Policy {
         ensure(policy.offline_s() >= 5, "offline_s", || "must be 5 or more".to_owned())?;
         let mut kinds = [&CERTIFICATES[..], &["user", "group"], &DOORS].concat();
         said.grants.iter().try_for_each(|grant| check_grant(grant, &kinds))?;
-        kinds.push("node");
+        key_pair::check(&said.key_pairs)?;
+        kinds.extend(["node", S3]);
         let mut subjects = said.grants.iter().map(|grant| &grant.to).chain(&said.revoked);
         let is_plain = |subject: &String| !subject.contains('*') || *subject == format!("{}/*", kind_of(subject));
         ensure(subjects.all(is_plain), "grants.to", || "a star stands for a whole name only: KIND/*".to_owned())?;

@@ -66,6 +66,7 @@ pub fn rejected(rejection: &Rejection) -> Fault {
         Rejection::Impossible(_) => (Class::Reject, "PV-IMPOSSIBLE"),
         Rejection::Held(_) => (Class::Reject, "PV-HELD"),
         Rejection::Retained(_) => (Class::Reject, "PV-RETAINED"),
+        Rejection::Unmet(_) => (Class::Reject, "PV-PRECONDITION"),
         Rejection::TrashFull(_) => (Class::Reject, "PV-TRASH-FULL"),
         Rejection::Stopped(_) => (Class::Reject, "PV-DELETIONS-STOPPED"),
         Rejection::Unapproved(_) => (Class::Reject, "PV-APPROVAL"),
@@ -578,6 +579,16 @@ calls! {
         Emergency(Box<v1::EmergencyRequest>) => Box<v1::EmergencyReply>,
         /// See `governance.proto`.
         Remains(Box<v1::RemainsRequest>) => Box<v1::RemainsReply>,
+        /// See `Buckets` in `catalog.proto`.
+        ListBuckets(Box<v1::ListBucketsRequest>) => Box<v1::ListBucketsReply>,
+        /// See `Buckets` in `catalog.proto`.
+        ListObjects(Box<v1::ListObjectsRequest>) => Box<v1::ListObjectsReply>,
+        /// See `Buckets` in `catalog.proto`.
+        ListUploads(Box<v1::ListUploadsRequest>) => Box<v1::ListUploadsReply>,
+        /// See `Buckets` in `catalog.proto`.
+        FindKeyPair(Box<v1::FindKeyPairRequest>) => Box<v1::KeyPair>,
+        /// See `Buckets` in `catalog.proto`.
+        SealSecret(Box<v1::SealSecretRequest>) => Box<v1::SealSecretReply>,
     }
 }
 
@@ -613,6 +624,11 @@ impl Request {
                     | Self::Differences(_)
                     | Self::Audit(_)
                     | Self::Remains(_)
+                    | Self::ListBuckets(_)
+                    | Self::ListObjects(_)
+                    | Self::ListUploads(_)
+                    | Self::FindKeyPair(_)
+                    | Self::SealSecret(_)
                     | Self::Status
                     | Self::Health
                     | Self::WhatIf(_)

@@ -92,6 +92,11 @@ pub enum Method {
     OpenShare,
     Emergency,
     Remains,
+    ListBuckets,
+    ListObjects,
+    ListUploads,
+    FindKeyPair,
+    SealSecret,
 }
 
 /// Path, method, kind for authorization, lane.
@@ -135,6 +140,11 @@ const METHODS: &[(&str, Method, Kind, Lane)] = &[
     ("/pacsvault.v1.Governance/ListShares", Method::ListShares, Kind::Governance, Lane::Control),
     ("/pacsvault.v1.Governance/OpenShare", Method::OpenShare, Kind::Governance, Lane::Control),
     ("/pacsvault.v1.Governance/Remains", Method::Remains, Kind::Governance, Lane::Control),
+    ("/pacsvault.v1.Buckets/ListBuckets", Method::ListBuckets, Kind::Catalog, Lane::Control),
+    ("/pacsvault.v1.Buckets/ListObjects", Method::ListObjects, Kind::Catalog, Lane::Control),
+    ("/pacsvault.v1.Buckets/ListUploads", Method::ListUploads, Kind::Catalog, Lane::Control),
+    ("/pacsvault.v1.Buckets/FindKeyPair", Method::FindKeyPair, Kind::Catalog, Lane::Control),
+    ("/pacsvault.v1.Buckets/SealSecret", Method::SealSecret, Kind::Catalog, Lane::Control),
 ];
 
 impl Method {
@@ -234,6 +244,11 @@ pub fn encode_request(request: Request) -> Result<(Method, Payload), Fault> {
         Request::OpenShare(it) => (Method::OpenShare, Payload::of(it)),
         Request::Emergency(it) => (Method::Emergency, Payload::of(it)),
         Request::Remains(it) => (Method::Remains, Payload::of(it)),
+        Request::ListBuckets(it) => (Method::ListBuckets, Payload::of(it)),
+        Request::ListObjects(it) => (Method::ListObjects, Payload::of(it)),
+        Request::ListUploads(it) => (Method::ListUploads, Payload::of(it)),
+        Request::FindKeyPair(it) => (Method::FindKeyPair, Payload::of(it)),
+        Request::SealSecret(it) => (Method::SealSecret, Payload::of(it)),
         other => {
             let text = format!("{other:?} does not travel");
             return Err(Fault::new(Class::Reject, crate::fault::NO_METHOD, text));
@@ -302,6 +317,11 @@ pub fn decode_request(method: Method, caller: &Principal, frames: Frames) -> Par
         Method::OpenShare => Request::OpenShare(read(frames)?),
         Method::Emergency => Request::Emergency(read(frames)?),
         Method::Remains => Request::Remains(read(frames)?),
+        Method::ListBuckets => Request::ListBuckets(read(frames)?),
+        Method::ListObjects => Request::ListObjects(read(frames)?),
+        Method::ListUploads => Request::ListUploads(read(frames)?),
+        Method::FindKeyPair => Request::FindKeyPair(read(frames)?),
+        Method::SealSecret => Request::SealSecret(read(frames)?),
     })
 }
 
@@ -352,6 +372,11 @@ pub fn encode_reply(reply: &Reply) -> Result<Payload, Fault> {
         Reply::OpenShare(it) => Payload::of(it),
         Reply::Emergency(it) => Payload::of(it),
         Reply::Remains(it) => Payload::of(it),
+        Reply::ListBuckets(it) => Payload::of(it),
+        Reply::ListObjects(it) => Payload::of(it),
+        Reply::ListUploads(it) => Payload::of(it),
+        Reply::FindKeyPair(it) => Payload::of(it),
+        Reply::SealSecret(it) => Payload::of(it),
         other => return Err(Fault::new(Class::Bug, "PV-BUG", format!("{other:?} does not travel"))),
     })
 }
@@ -408,5 +433,10 @@ fn parse_reply(method: Method, frames: Frames) -> Parsed<Reply> {
         Method::OpenShare => Reply::OpenShare(read(frames)?),
         Method::Emergency => Reply::Emergency(read(frames)?),
         Method::Remains => Reply::Remains(read(frames)?),
+        Method::ListBuckets => Reply::ListBuckets(read(frames)?),
+        Method::ListObjects => Reply::ListObjects(read(frames)?),
+        Method::ListUploads => Reply::ListUploads(read(frames)?),
+        Method::FindKeyPair => Reply::FindKeyPair(read(frames)?),
+        Method::SealSecret => Reply::SealSecret(read(frames)?),
     })
 }

@@ -145,6 +145,7 @@ fn check_operator(name: &str, command: &Command) -> Result<(), Fault> {
         | Command::Seal(_)
         | Command::Rewrap(_)
         | Command::Govern(_)
+        | Command::Bucket(_)
         | Command::Delete { .. }
         | Command::RetryQuarantined
         | Command::UnfenceVolume { .. }
@@ -167,7 +168,8 @@ fn check_gateway(name: &str, command: &Command) -> Result<(), Fault> {
         false => Err(denied(format!("gateway {name} may not seal in the name of {:?}", seal.coordinator))),
     };
     match command {
-        Command::Delete { .. } | Command::Settle(_) | Command::Govern(_) => Ok(()),
+        Command::Delete { .. } | Command::Settle(_) | Command::Govern(_) | Command::Bucket(_) => Ok(()),
+        Command::Put(put) => is_own(&put.seal),
         Command::Seal(seal) => is_own(seal),
         Command::Stage(stage) => is_own(&stage.seal),
         // Refused until someone decides otherwise, also what a later version adds.

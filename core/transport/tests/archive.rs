@@ -121,6 +121,7 @@ impl Cluster {
                     origin: Origin::new(Principal::Gateway("main".to_owned()), RequestId::new(1)),
                     deleted: None,
                     highest: None,
+                    terms: pacsvault_model::wire::v1::Terms::default(),
                     moved: std::collections::BTreeMap::new(),
                     details: None,
                     contract: Contract::one(Failures { sites: 1, nodes: 0 }),

@@ -17,7 +17,7 @@ use pacsvault_model::{
 };
 use pacsvault_ports::peer::{Fault, Reply, Request, rejected};
 
-use crate::{Error, denied, guard::Asking, rules};
+use crate::{Error, buckets, denied, guard::Asking, rules};
 
 /// Who proposes a command of governance.
 #[derive(PartialEq, Eq)]
@@ -126,6 +126,11 @@ impl Asking<'_> {
         let need = match command {
             Command::Seal(seal) => (self.to_seal(seal), Some(Extent::of(&seal.key))),
             Command::Stage(stage) => (self.to_seal(&stage.seal), Some(Extent::of(&stage.seal.key))),
+            Command::Put(put) => (Need::STORE, Some(Extent::of(&put.seal.key))),
+            Command::Bucket(change) => {
+                needs.extend(buckets::needs(&change.kind).into_iter().map(|need| (need, Some(change.extent.clone()))));
+                return Ok(());
+            }
             Command::Settle(settle) => (Need::of("store", &["writer", "curator"]), Some(Extent::of(&settle.key))),
             Command::Delete { key, version } => (self.to_delete(key, *version)?, Some(Extent::of(key))),
             Command::SetStudyProfile { tenant, .. } => (Need::OPERATE, Some(Extent::all(tenant))),
@@ -186,7 +191,7 @@ impl Asking<'_> {
 
     /// Writers clear away what is disposable, version by version.
     fn to_delete(&self, key: &ObjectKey, version: Option<VersionNumber>) -> Result<Need, Error> {
-        if version.is_none() || self.may(Need::DELETE, Within::Tenant(&key.tenant)) {
+        if version.is_none() || self.may(Need::DELETE, Within::of(&Extent::of(key))) {
             return Ok(Need::DELETE);
         }
         let view = self.governance.view()?;

@@ -14,7 +14,7 @@ use pacsvault_model::{
     },
     ids::{Collection, Digest, Extent, Tenant, Uid},
     origin::{Origin, Principal},
-    policy::{Asker, BACKUP, DOORS, Denial, Need, PURPOSES, Within, check_subject, kind_of, step_up_s},
+    policy::{Asker, BACKUP, DOORS, Denial, Need, PURPOSES, Within, check_subject, key_pair::S3, kind_of, step_up_s},
     wire::{Invalid, v1},
 };
 use pacsvault_ports::{
@@ -87,6 +87,10 @@ impl Governance {
             | Request::Locate(_)
             | Request::Find(_)
             | Request::Propose(_)
+            | Request::ListBuckets(_)
+            | Request::ListObjects(_)
+            | Request::ListUploads(_)
+            | Request::FindKeyPair(_)
             | Request::GetShard(_) => {
                 self.check_in_touch(&caller, actor.is_some(), &request).await?;
             }
@@ -151,7 +155,7 @@ impl Governance {
             asker.principal = principal.clone();
         }
         if !actor.door.is_empty() {
-            check_subject("pacsvault-for", &actor.door, &DOORS)?;
+            check_subject("pacsvault-for", &actor.door, &[&DOORS[..], &[S3]].concat())?;
         }
         if !actor.recipient.is_empty() {
             check_subject("pacsvault-recipient", &actor.recipient, &[&DOORS[..], &["medium"]].concat())?;
@@ -222,6 +226,11 @@ impl Asking<'_> {
             Request::OpenShare(_) => return Err(denied("this needs the secret of a share")),
             Request::Emergency(it) => return Ok(Reply::Emergency(Box::pin(self.emergency(*it)).await?.into())),
             Request::Remains(it) => return Ok(Reply::Remains(Box::pin(self.remains(*it)).await?.into())),
+            Request::ListBuckets(it) => return Ok(Reply::ListBuckets(Box::pin(self.list_buckets(*it)).await?.into())),
+            Request::ListObjects(it) => return Ok(Reply::ListObjects(Box::pin(self.list_objects(*it)).await?.into())),
+            Request::ListUploads(it) => return Ok(Reply::ListUploads(Box::pin(self.list_uploads(*it)).await?.into())),
+            Request::FindKeyPair(it) => return Ok(Reply::FindKeyPair(Box::pin(self.find_key_pair(*it)).await?.into())),
+            Request::SealSecret(it) => return Ok(Reply::SealSecret(Box::pin(self.seal_secret(*it)).await?.into())),
             Request::Layout(_) => self.require_admitted().await?,
             _ => self.require_within(need, within, None).await?,
         }
@@ -252,7 +261,7 @@ impl Asking<'_> {
 
     /// Refuses unless the asker may do this to `about`; `None` is the cluster.
     pub async fn require(&self, need: Need, about: Option<&Extent>) -> Result<(), Error> {
-        self.require_within(need, about.map_or(Within::Cluster, |about| Within::Tenant(&about.tenant)), about).await
+        self.require_within(need, about.map_or(Within::Cluster, Within::of), about).await
     }
 
     pub async fn require_within(&self, need: Need, within: Within<'_>, about: Option<&Extent>) -> Result<(), Error> {
@@ -277,13 +286,17 @@ impl Asking<'_> {
                     "{subject} lacks the role {BACKUP}: an operator gives it with `pacsvault access grant {subject} {BACKUP} --all-tenants`"
                 ))
             }
+            (Denial::NoRole(subject), Within::Bucket(tenant, bucket)) if kind_of(&subject) == S3 => {
+                let what = if need.roles == Need::STATUS.roles { "every role" } else { &format!("the role {roles}") };
+                denied(format!("{subject} lacks {what} in bucket {bucket} of tenant {tenant}"))
+            }
             (Denial::NoRole(subject), _) if need.roles == Need::STATUS.roles => {
                 denied(format!("{subject} has no role"))
             }
             (Denial::NoRole(subject), Within::Anywhere) => {
                 denied(format!("{subject} lacks the role {roles} in every tenant"))
             }
-            (Denial::NoRole(subject), Within::Tenant(tenant)) => {
+            (Denial::NoRole(subject), Within::Tenant(tenant) | Within::Bucket(tenant, _)) => {
                 denied(format!("{subject} lacks the role {roles} in tenant {tenant}"))
             }
             (Denial::NoRole(subject), Within::Cluster) => {
@@ -381,7 +394,7 @@ impl Asking<'_> {
             self.require(Need::READ_PAST.to(action), Some(&about)).await?;
         }
         let mut only = None;
-        if !self.may(Need::READ, Within::Tenant(&about.tenant)) {
+        if !self.may(Need::READ, Within::of(&about)) {
             Box::pin(self.catch_up()).await;
             let opened = self.opened(&about.tenant)?;
             let is_open = match &mut request {

@@ -14,6 +14,7 @@
 
 mod answers;
 mod audit;
+mod buckets;
 mod commands;
 mod guard;
 mod protection;

@@ -9,7 +9,7 @@ use pacsvault_dicom::patient_label;
 use pacsvault_model::{
     catalog::{
         command::Attribute,
-        govern::{self, Govern, PSEUDONYM_ID_BYTES, Pseudonym, access, keep, trash},
+        govern::{self, Govern, PSEUDONYM_ID_BYTES, Pseudonym, access, keep, lock, trash},
     },
     ids::{Date, Extent, LogIndex, Tenant, WallMillis},
     wire::Invalid,
@@ -89,7 +89,8 @@ impl Governance {
         let (showed, elapsed) = (memory.clock.0, self.parts.env.now().0.saturating_sub(memory.clock.1));
         let elapsed_ms = u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX);
         let reached = showed.saturating_add(elapsed_ms + elapsed_ms / 8).min(self.parts.env.wall().0);
-        let is_ripe = self.scan(|view| Ok(trash::next_purge(view)?)).await?.is_some_and(|next| next.0 <= reached);
+        let awaited = self.scan(|view| Ok([trash::next_purge(view)?, lock::next_expiry(view)?])).await?;
+        let is_ripe = awaited.iter().flatten().any(|next| next.0 <= reached);
         if walks || is_ripe || elapsed >= TICK_EVERY {
             let replica = self.replica()?;
             accepted(&replica.propose_own_local(vec![Govern::Tick(WallMillis(showed), elapsed_ms).into()]).await?)?;

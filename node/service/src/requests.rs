@@ -370,6 +370,7 @@ impl Node {
         let is_held_up = outcomes.iter().all(|outcome| matches!(outcome, Outcome::Rejected(Rejection::Unsettled)));
         let key = match proposal.iter().next() {
             Some(Command::Seal(seal)) if is_held_up => &seal.key,
+            Some(Command::Put(put)) if is_held_up => &put.seal.key,
             Some(Command::Delete { key, .. }) if is_held_up => key,
             _ => return Ok(outcomes),
         };

@@ -224,6 +224,7 @@ mod tests {
             origin: Origin::new(Principal::Gateway("main".to_owned()), RequestId::new(1)),
             deleted: None,
             highest: None,
+            terms: pacsvault_model::wire::v1::Terms::default(),
             moved: BTreeMap::new(),
             details: Some(Details {
                 digest: Digest([8; 32]),

@@ -246,5 +246,5 @@ async fn coordinate(mut upload: Upload, bytes: Bytes) -> Result<Acked, Fault> {
         _ => fault,
     })?;
     let stored = upload.finish().await?;
-    Ok(Acked { receipt: stored.receipt, signed: stored.signed, first: stored.first, attempts: 1 })
+    Ok(Acked { receipt: stored.receipt, signed: stored.signed, first: stored.first, attempts: 1, is_null: false })
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use super::govern::{Govern, HISTORY_VERSION};
+use super::govern::{BUCKETS_VERSION, Govern, HISTORY_VERSION, bucket};
 use super::lease::Lease;
 use super::staged::{STAGING_VERSION, Settle, Stage};
 use crate::encryption::{Details, Encryption, Salt};
@@ -13,11 +13,13 @@ use crate::ids::{
     ShardIndex, SiteName, Span, StripeIndex, Tenant, Term, Uid, VersionNumber, VolumeId, WallMillis,
 };
 use crate::layout::{Contract, Failures, NodeState, Profile, Roles, VolumeState, profile::Code};
+use crate::limits::DETAILS_BYTES_MAX;
 use crate::origin::Origin;
 use crate::shard::ShardId;
+use crate::wire::v1;
 
 /// The newest version of commands and formats that this build understands; [`Command::version`] is never above it.
-pub const COMMANDS_VERSION: u32 = 4;
+pub const COMMANDS_VERSION: u32 = 5;
 
 /// A change to the catalog.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -151,20 +153,23 @@ pub enum Command {
     Settle(Settle),
     /// Access, audit and retention.
     Govern(Box<Govern>),
+    /// A seal as S3 means it.
+    Put(Box<bucket::Put>),
+    /// A change of a bucket, or of something in it.
+    Bucket(Box<bucket::Change>),
 }
 
 impl Command {
     /// The version of commands that it belongs to: it may be proposed once the layout's `format` is at least this.
     pub fn version(&self) -> u32 {
         match self {
-            Self::Seal(seal) if seal.encryption.compressed.is_some() => HISTORY_VERSION,
-            Self::Stage(stage) if stage.seal.encryption.compressed.is_some() => HISTORY_VERSION,
-            Self::Replace(replace) if replace.seal.encryption.compressed.is_some() => HISTORY_VERSION,
+            Self::Seal(seal) => seal.version(),
+            Self::Stage(stage) => stage.seal.version().max(STAGING_VERSION),
+            Self::Replace(replace) => replace.seal.version(),
             Self::InitCluster { .. }
             | Self::JoinNode(_)
             | Self::AddVolume { .. }
             | Self::SetProfile { .. }
-            | Self::Seal(_)
             | Self::Delete { .. }
             | Self::CompareDigest { .. }
             | Self::Activate { .. }
@@ -174,14 +179,14 @@ impl Command {
             | Self::ReportDamage { .. }
             | Self::Quarantine { .. }
             | Self::RetryQuarantined
-            | Self::Replace(_)
             | Self::SetStudyProfile { .. }
             | Self::SetDrain { .. }
             | Self::UnfenceVolume { .. }
             | Self::GrantLease { .. }
             | Self::EndLease(_)
             | Self::Rewrap(_) => 1,
-            Self::Stage(_) | Self::Settle(_) => STAGING_VERSION,
+            Self::Settle(_) => STAGING_VERSION,
+            Self::Put(_) | Self::Bucket(_) => BUCKETS_VERSION,
             Self::Govern(govern) => govern.version(),
         }
     }
@@ -357,6 +362,17 @@ pub struct Seal {
     pub coordinator: String,
 }
 
+impl Seal {
+    /// The version of commands that is needed to read it.
+    fn version(&self) -> u32 {
+        match self.encryption.compressed {
+            _ if self.key.object().is_some() && self.encryption.details.len() > DETAILS_BYTES_MAX => BUCKETS_VERSION,
+            Some(_) => HISTORY_VERSION,
+            None => 1,
+        }
+    }
+}
+
 /// A sealed instance as the catalog keeps it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SealedInstance {
@@ -366,6 +382,8 @@ pub struct SealedInstance {
     pub version: VersionNumber,
     /// Of a current version that was restored: versions up to this number may be stored beside it.
     pub highest: Option<VersionNumber>,
+    /// In a bucket: its lock and tags.
+    pub terms: v1::Terms,
     /// Failure sets that it survived when sealed, strongest first.
     pub survives: Vec<Failures>,
     /// True when that is less than `contract`.
@@ -499,6 +517,9 @@ pub enum Rejection {
         "the trash of tenant {0} is at its bound, so nothing more is deleted: see `pacsvault trash list --tenant {0}`"
     )]
     TrashFull(String),
+    /// A condition of the request does not hold.
+    #[error("{0}")]
+    Unmet(String),
     /// It needs a second person.
     #[error("{0}")]
     Unapproved(String),

@@ -48,6 +48,7 @@ impl Machine {
             return Ok(Outcome::Deleted { versions: Vec::new(), index: at.index });
         }
         let versions = doomed.iter().map(|record| VersionNumber(record.version)).collect();
+        self.allow_discarding(overlay, at, key, &doomed)?;
         self.discard(overlay, at, key, doomed)?;
         let current = successor(&object, kept);
         if let Some(record) = &current {
@@ -103,7 +104,7 @@ fn successor(object: &v1::ObjectRecord, kept: Vec<v1::StoredVersion>) -> Option<
 }
 
 /// Live versions beside the object record, ascending.
-fn older_live(view: &dyn View, name: &[u8]) -> Result<Vec<v1::StoredVersion>, Error> {
+pub(super) fn older_live(view: &dyn View, name: &[u8]) -> Result<Vec<v1::StoredVersion>, Error> {
     let (mut from, to) = keys::versions(name);
     let mut live = Vec::new();
     loop {

@@ -74,6 +74,8 @@ pub(super) struct At<'a> {
     pub origin: &'a Origin,
     /// Who has asked for it, if the origin is a second person who approves.
     pub asked_by: Option<&'a str>,
+    /// The command overrides retention in governance mode.
+    pub bypasses_governance: bool,
 }
 
 impl At<'_> {
@@ -229,7 +231,14 @@ impl Machine {
         overlay.begin_entry(journal);
         let mut outcomes = Vec::with_capacity(entry.proposals.iter().map(|one| one.commands.len()).sum());
         for proposal in &entry.proposals {
-            let at = At { index, term, time: self.meta.time, origin: &proposal.origin, asked_by: None };
+            let at = At {
+                index,
+                term,
+                time: self.meta.time,
+                origin: &proposal.origin,
+                asked_by: None,
+                bypasses_governance: false,
+            };
             for command in proposal.iter() {
                 outcomes.push(match self.audited(overlay, at, command) {
                     Ok(outcome) => outcome,
@@ -291,6 +300,8 @@ impl Machine {
             Command::Stage(stage) => self.stage(overlay, at, stage),
             Command::Settle(settle) => self.settle(overlay, at, settle),
             Command::Govern(govern) => self.govern(overlay, at, govern),
+            Command::Put(put) => self.put(overlay, at, put),
+            Command::Bucket(change) => self.change_bucket(overlay, at, change),
         }
     }
 

@@ -28,11 +28,11 @@ pub use super::rewrap::{Outdated, OutdatedPage, outdated};
 pub use super::studies::{ChangedStudy, SeriesGroup, all_studies, by_uid, changed_studies, series_groups};
 
 /// A page ends early once its records pass this size: with the largest record below 16 MiB, it fits a message.
-const PAGE_BYTES: usize = 1 << 20;
+pub(super) const PAGE_BYTES: usize = 1 << 20;
 /// Rows read at once by a listing.
-const SCAN_ROWS: usize = 128;
+pub(super) const SCAN_ROWS: usize = 128;
 /// Rows that one page may look at; deleted objects are passed over, so a page may be short before the end.
-const ROWS_SEEN_MAX: usize = 8 * LIST_ROWS_MAX;
+pub(super) const ROWS_SEEN_MAX: usize = 8 * LIST_ROWS_MAX;
 /// Entries of consensus in a row that a search for a digest passes: elections and membership changes without any command
 /// between them are a few.
 const FOREIGN_ENTRIES_MAX: usize = 64;

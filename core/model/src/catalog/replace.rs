@@ -62,6 +62,7 @@ impl Machine {
             // When the content was stored: the past is told by that.
             time: if self.has_history() { present.time } else { at.time },
             highest: present.highest,
+            terms: present.terms.clone(),
             // Who stored the content; who asked for this encoding stands with the deletion of the other.
             origin: present.origin.clone(),
             deleted: None,

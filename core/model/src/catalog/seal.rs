@@ -31,7 +31,7 @@ use crate::ids::{
 use crate::layout::survival::{Held, covers, strongest, survives};
 use crate::layout::{Contract, Failures, Layout, NodeState, Profile, VolumeState};
 use crate::limits::{
-    ATTRIBUTES_BYTES_MAX, DETAILS_BYTES_MAX, MEDIA_TYPE_BYTES_MAX, STRIPE_BYTES_MAX, STRIPES_MAX, WRITE_WINDOW_MILLIS,
+    ATTRIBUTES_BYTES_MAX, MEDIA_TYPE_BYTES_MAX, STRIPE_BYTES_MAX, STRIPES_MAX, WRITE_WINDOW_MILLIS, details_bytes_max,
 };
 use crate::wire::{Placed, frame, open, raw, stored_message, v1};
 
@@ -163,7 +163,8 @@ impl Machine {
             remember_answer(overlay, at, seal.instance, same.seal.instance)?;
             return Ok(Outcome::Sealed { sealed: Box::new(same), first: false });
         }
-        let sealed = next_version(&layout, at, seal, &object, (promise, worth))?;
+        let terms = self.plain_terms(overlay, at, seal)?;
+        let sealed = SealedInstance { terms, ..next_version(&layout, at, seal, &object, (promise, worth))? };
         self.unstage(overlay, &seal.key);
         self.store_sealed(overlay, at, &name, object, &sealed)?;
         Ok(Outcome::Sealed { sealed: Box::new(sealed), first: true })
@@ -258,6 +259,7 @@ impl Machine {
     ) -> Result<(), Error> {
         let seal = &sealed.seal;
         let placements = self.store_stripes(overlay, seal, sealed.version, name)?;
+        super::govern::lock::note_expiry(overlay, &sealed.terms);
         if let Some(live) = &object.live {
             overlay.put(keys::version(name, VersionNumber(live.version)), frame(live));
         }
@@ -356,6 +358,7 @@ pub(super) fn next_version(
         seal: seal.clone(),
         version: VersionNumber(version),
         highest: None,
+        terms: v1::Terms::default(),
         survives,
         term: at.term,
         index: at.index,
@@ -426,7 +429,7 @@ pub(super) fn check_structure(seal: &Seal, profile: &Profile, layout: &Layout) -
     let encryption = &seal.encryption;
     bounded("media type", seal.media_type.len(), MEDIA_TYPE_BYTES_MAX)?;
     bounded("coordinator", seal.coordinator.len(), COORDINATOR_BYTES_MAX)?;
-    bounded("list of details", encryption.details.len(), DETAILS_BYTES_MAX)?;
+    bounded("list of details", encryption.details.len(), details_bytes_max(&seal.key))?;
     // Encryption and names add a little.
     bounded("list of attributes", encryption.study.len() + encryption.series.len(), ATTRIBUTES_BYTES_MAX / 8 * 9)?;
     // Nothing is ever stored in clear.
@@ -475,7 +478,7 @@ fn check_sizes(seal: &Seal) -> Result<(), String> {
 }
 
 /// The record that stands for what `earlier` was: itself, or the encoding that took its place in a version that lives on.
-fn living(view: &dyn View, earlier: SealedInstance) -> Result<SealedInstance, Error> {
+pub(super) fn living(view: &dyn View, earlier: SealedInstance) -> Result<SealedInstance, Error> {
     if earlier.deleted.is_none() {
         return Ok(earlier);
     }

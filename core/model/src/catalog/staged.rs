@@ -158,7 +158,8 @@ impl Machine {
             );
         }
         let worth = self.worth(&layout, seal, promise);
-        let record = next_version(&layout, at, seal, &object, (promise, worth))?;
+        let terms = self.plain_terms(overlay, at, seal)?;
+        let record = SealedInstance { terms, ..next_version(&layout, at, seal, &object, (promise, worth))? };
         overlay.put(
             keys::staged(seal.instance),
             frame(&v1::StagedRecord { record: Some((&record).into()), epochs: epochs.clone() }),

@@ -42,6 +42,16 @@ pub(super) const CODES: &[Code] = &[
         not_to_do: &[],
     },
     Code {
+        name: "PV-PRECONDITION",
+        title: "a condition of the request does not hold",
+        told: &[Fault(Reject)],
+        said_by: "catalog",
+        meaning: "A write expected another version of its object, a bucket that is to go is not empty, or its versioning does not fit its Object Lock.",
+        effect: "Nothing was changed.",
+        to_do: &["Look at the object or bucket again, and decide anew."],
+        not_to_do: &["Do not repeat the request without its condition before you know who else has written."],
+    },
+    Code {
         name: "PV-TRASH-FULL",
         title: "the trash is at its bound",
         told: &[Fault(Reject)],

@@ -8,6 +8,7 @@ use crate::catalog::Lease;
 use crate::catalog::command::{
     Command, DrainTarget, JoinNode, Outcome, Rejection, Relocate, Replace, Rewrap, SharedName, Wrapped,
 };
+use crate::catalog::govern::bucket::{Change, Put};
 use crate::catalog::query::{Outdated, OutdatedPage};
 use crate::catalog::staged::{Settle, Stage, Verdict};
 use crate::ids::{
@@ -82,6 +83,12 @@ impl From<&Command> for v1::Command {
             }
             Command::Settle(settle) => Kind::Settle(settle.into()),
             Command::Govern(govern) => Kind::Govern((&**govern).into()),
+            Command::Put(put) => {
+                Kind::Put(v1::Put { seal: Some((&put.seal).into()), options: Some(put.options.clone()) })
+            }
+            Command::Bucket(change) => {
+                Kind::Bucket(v1::BucketChange { extent: change.extent.to_string(), kind: Some(change.kind.clone()) })
+            }
         };
         Self { kind: Some(kind) }
     }
@@ -161,6 +168,12 @@ impl TryFrom<v1::Command> for Command {
             }
             Kind::Settle(settle) => Self::Settle(parse("settle", Some(settle))?),
             Kind::Govern(govern) => Self::Govern(Box::new(parse("govern", Some(govern))?)),
+            Kind::Put(put) => {
+                Self::Put(Box::new(Put { seal: parse("seal", put.seal)?, options: required("options", put.options)? }))
+            }
+            Kind::Bucket(it) => {
+                Self::Bucket(Box::new(Change { extent: text("extent", &it.extent)?, kind: required("kind", it.kind)? }))
+            }
         })
     }
 }
@@ -416,6 +429,7 @@ impl From<&Rejection> for v1::Rejection {
             Rejection::Unsettled => Kind::Unsettled(true),
             Rejection::Held(text) => Kind::Held(text),
             Rejection::Retained(text) => Kind::Retained(text),
+            Rejection::Unmet(text) => Kind::Unmet(text),
             Rejection::TrashFull(text) => Kind::TrashFull(text),
             Rejection::Stopped(text) => Kind::Stopped(text),
             Rejection::Unapproved(text) => Kind::Unapproved(text),
@@ -448,6 +462,7 @@ impl TryFrom<v1::Rejection> for Rejection {
             Kind::Unsettled(_) => Self::Unsettled,
             Kind::Held(text) => Self::Held(text),
             Kind::Retained(text) => Self::Retained(text),
+            Kind::Unmet(text) => Self::Unmet(text),
             Kind::TrashFull(text) => Self::TrashFull(text),
             Kind::Stopped(text) => Self::Stopped(text),
             Kind::Unapproved(text) => Self::Unapproved(text),

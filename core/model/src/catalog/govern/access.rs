@@ -37,7 +37,9 @@ fn statements(policy: &v1::Policy) -> Vec<String> {
         .oidc
         .clone()
         .map(|oidc| v1::Oidc { client_secret: oidc.client_secret.map(|_| "(hidden)".to_owned()), ..oidc });
+    let hidden = |pair: &v1::KeyPair| v1::KeyPair { sealed_secret: "(hidden)".to_owned(), ..pair.clone() };
     (policy.grants.iter().map(|grant| line("grant", grant)))
+        .chain(policy.key_pairs.iter().map(|pair| line("key_pair", &hidden(pair))))
         .chain(policy.revoked.iter().map(|subject| line("revoked", subject)))
         .chain(policy.tenants.iter().map(|tenant| line("tenant", tenant)))
         .chain(policy.offline_s.iter().map(|seconds| line("offline_s", seconds)))

@@ -82,7 +82,9 @@ impl Machine {
             super::past::begin(overlay, at)?;
         }
         match (command, &outcome, confirmed) {
-            (Command::Seal(_), Ok(Outcome::Sealed { sealed, first: true }), _) => self.stored(overlay, at, sealed)?,
+            (Command::Seal(_) | Command::Put(_), Ok(Outcome::Sealed { sealed, first: true }), _) => {
+                self.stored(overlay, at, sealed)?
+            }
             (_, Ok(_), Some(staged)) => self.stored(overlay, at, &staged.record)?,
             (Command::Replace(replace), Ok(Outcome::Sealed { first: true, .. }), _) => {
                 trash::note_replaced(overlay, &Extent::of(&replace.seal.key), replace.replaces);
@@ -241,6 +243,8 @@ fn done(view: &dyn View, command: &Command) -> Result<Vec<Event<'static>>, Error
         | Command::Settle(_)
         | Command::Replace(_)
         | Command::Delete { .. }
+        | Command::Put(_)
+        | Command::Bucket(_)
         | Command::Govern(_) => Ok(Vec::new()),
     }
 }
@@ -249,6 +253,8 @@ fn done(view: &dyn View, command: &Command) -> Result<Vec<Event<'static>>, Error
 fn refusal(command: &Command) -> Option<Accessed> {
     let (action, extent) = match command {
         Command::Delete { key, .. } => ("delete", Extent::of(key)),
+        Command::Put(put) => ("delete", Extent::of(&put.seal.key)),
+        Command::Bucket(change) => ("bypass-governance", change.extent.clone()),
         Command::Govern(govern) => match &**govern {
             Govern::Purge(extent) => ("purge", extent.clone()),
             Govern::Erase(extent) => ("erase", extent.clone()),

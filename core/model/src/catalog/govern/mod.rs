@@ -4,11 +4,15 @@
 //!
 //! [`log`] has the audit log, [`keep`] holds and retention, [`trash`] the two steps of deleting and erasure, [`approval`] the second
 //! person, [`access`] the policy and emergencies, [`past`] what was and the way back, [`report`] backups and drills, [`share`] links for
-//! people outside, [`tier`] hot and cold studies, [`recovery`] the filling of an empty cluster from a backup, `rows` where it all is stored.
+//! people outside, [`tier`] hot and cold studies, [`recovery`] the filling of an empty cluster from a backup, [`bucket`] buckets as S3 has them,
+//! [`lock`] their Object Lock, [`listing`] their listings, `rows` where it all is stored.
 
 pub mod access;
 pub mod approval;
+pub mod bucket;
 pub mod keep;
+pub mod listing;
+pub mod lock;
 pub mod log;
 pub mod past;
 pub mod recovery;
@@ -32,6 +36,8 @@ use rows::{Table, read};
 pub const GOVERNANCE_VERSION: u32 = 3;
 /// The version of commands from which the past is kept, and there are backups, shares and a cold tier.
 pub const HISTORY_VERSION: u32 = 4;
+/// The version of commands from which there are settings of buckets, Object Lock and key pairs.
+pub const BUCKETS_VERSION: u32 = 5;
 
 /// Names a patient to whoever has keys.
 pub type Pseudonym = [u8; 16];
@@ -224,6 +230,7 @@ impl Machine {
             Govern::Decline(digest) => self.decline(overlay, at, *digest)?,
             Govern::Tick(showed, elapsed_ms) => {
                 keep::tick(overlay, at, *showed, *elapsed_ms)?;
+                lock::forget_expired(overlay)?;
                 self.purge_ripe(overlay, at)?;
             }
         }

@@ -65,6 +65,12 @@ pub(super) enum Table {
     TierMoving = 27,
     /// Tenant: `TierTotals`.
     TierTotals = 28,
+    /// Bucket: `BucketRecord`.
+    Bucket = 40,
+    /// Object name, id: `UploadRecord`.
+    Upload = 41,
+    /// Second u64 in which the retention of some version ends: nothing.
+    Expiry = 42,
 }
 
 impl Table {

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use super::log::Event;
 use super::past::precedence;
 use super::rows::{Table, extent, name, read, values, within};
-use super::{change_state, keep, state};
+use super::{change_state, keep, lock, state};
 use crate::catalog::machine::{At, Machine, Stop};
 use crate::catalog::query::{read_object, resolve, tenants};
 use crate::catalog::{Error, Overlay, Rejection, SealedInstance, View, keys};
@@ -204,22 +204,26 @@ pub fn visible(view: &dyn View, study: &Extent) -> Result<Vec<v1::Delete>, Error
     Ok(all)
 }
 
+/// Whether deleting it is anybody's loss.
+fn counts(record: &v1::StoredVersion) -> bool {
+    record.seal.as_ref().is_none_or(|seal| !is_disposable(&seal.media_type))
+}
+
 /// Remembers a record that erasure must find, though no version leads to it.
 pub(super) fn note_replaced(overlay: &mut Overlay<'_>, extent: &Extent, instance: InstanceId) {
     overlay.put(Table::Replaced.key(&[&name(extent), &instance.0]), Vec::new());
 }
 
 impl Machine {
-    /// The first step of deleting these live versions of `key`. Refuses before it changes anything.
-    pub(in crate::catalog) fn discard(
+    /// Refuses to delete these live versions of `key`, or counts them as deleted. Refuses before it changes anything.
+    pub(in crate::catalog) fn allow_discarding(
         &mut self,
         overlay: &mut Overlay<'_>,
         at: At<'_>,
         key: &ObjectKey,
-        doomed: Vec<v1::StoredVersion>,
+        doomed: &[v1::StoredVersion],
     ) -> Result<(), Stop> {
-        let counts =
-            |record: &v1::StoredVersion| record.seal.as_ref().is_none_or(|seal| !is_disposable(&seal.media_type));
+        doomed.iter().try_for_each(|record| lock::check_unlocked(overlay, at, key, record))?;
         let count = doomed.iter().filter(|record| counts(record)).count() as u64;
         if count > 0 && self.is_governed() {
             self.check_free(overlay, &Extent::of(key))?;
@@ -228,9 +232,21 @@ impl Machine {
             self.count_deletions(overlay, at, &key.tenant, count)?;
             keep::note_shrunk(overlay, at, &Extent::of(key))?;
         }
+        Ok(())
+    }
+
+    /// The first step of deleting what [`Machine::allow_discarding`] has allowed.
+    pub(in crate::catalog) fn discard(
+        &mut self,
+        overlay: &mut Overlay<'_>,
+        at: At<'_>,
+        key: &ObjectKey,
+        doomed: Vec<v1::StoredVersion>,
+    ) -> Result<(), Error> {
         let (name, trash_ms) = (keys::object_name(key), self.settings(key.tenant.as_str()).trash_ms);
         for record in doomed {
             let version = VersionNumber(record.version);
+            self.note_bypass(overlay, at, key, &record)?;
             self.append(overlay, at, Event::of_version("delete", key, version));
             if trash_ms > 0 && counts(&record) {
                 overlay.put(keys::version(&name, version), frame(&record));
@@ -294,7 +310,7 @@ impl Machine {
         Ok(())
     }
 
-    fn check_settled(&self, extent: &Extent) -> Result<(), Rejection> {
+    pub(super) fn check_settled(&self, extent: &Extent) -> Result<(), Rejection> {
         let start = name(extent);
         let is_staged = self.staged.keys().any(|key| keys::object_name(key).starts_with(&start));
         if is_staged { Err(Rejection::Unsettled) } else { Ok(()) }

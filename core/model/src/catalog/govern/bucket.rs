@@ -1,0 +1,336 @@
+//! Buckets as S3 has them: their settings, writes that follow their versioning, and uploads in parts.
+//!
+//! **Invariants.**
+//! - A [`Put`] judges its condition, deletes what it replaces and makes its version in one step, or does none of that.
+//! - What it replaces is deleted like everything else ([`super::trash`]). Where that is refused, so is the write.
+//! - An upload ends once: with an object, or without. Its parts go in the same step, and none comes afterwards.
+//! - A bucket with Object Lock has versioning for ever.
+//!
+//! SPEC: Amazon S3 User Guide, "Retaining multiple versions of objects" and "Uploading and copying objects using multipart upload".
+
+use prost::Message;
+
+use super::log::Event;
+use super::rows::{Table, name, read, within};
+use super::{keep, lock};
+use crate::catalog::delete::older_live;
+use crate::catalog::machine::{At, Machine, Stop};
+use crate::catalog::query::{by_instance, read_object};
+use crate::catalog::seal::{check_structure, living, next_version, sealed_before};
+use crate::catalog::{Error, Outcome, Overlay, Rejection, Seal, SealedInstance, View, keys};
+use crate::documents::{DELETE_MARKER, is_disposable};
+use crate::ids::{BucketName, Extent, ObjectKey, ObjectName, VersionNumber};
+use crate::policy::check_label;
+use crate::wire::{frame, open, parse, required, v1};
+pub use v1::bucket_change::Kind;
+
+/// The bucket in which gateways show the studies of a tenant. It cannot be made.
+pub const STUDIES: &str = "studies";
+/// How the names of the vault's own objects in a bucket begin.
+pub const RESERVED: &str = ".pacsvault/";
+/// Most parts of an upload: that of S3.
+pub const PARTS_MAX: u32 = 10_000;
+/// Longest setting: that of S3 for CORS. Lifecycle rules of this size are some hundreds.
+pub const SETTING_BYTES_MAX: usize = 64 << 10;
+/// Most settings of a bucket; gateways know three.
+const SETTINGS_MAX: usize = 8;
+/// Longest record of an upload: a name, a description of 3 KiB, tags.
+const UPLOAD_BYTES_MAX: usize = 8 * 1_024 + lock::TAGS_BYTES_MAX;
+
+/// A seal as S3 means it: a new version whatever its content.
+#[derive(Debug, Clone, PartialEq)]
+pub struct Put {
+    /// What was written.
+    pub seal: Seal,
+    /// What else it asks for.
+    pub options: v1::PutOptions,
+}
+
+impl Eq for Put {}
+
+/// A change of a bucket, or of something in it.
+#[derive(Debug, Clone, PartialEq)]
+pub struct Change {
+    /// A bucket.
+    pub extent: Extent,
+    /// What is changed.
+    pub kind: Kind,
+}
+
+impl Eq for Change {}
+
+/// How the names of an upload's parts begin.
+pub fn parts_prefix(upload_id: &str) -> String {
+    format!("{RESERVED}uploads/{upload_id}/")
+}
+
+/// Whether a version says that its object is deleted.
+pub fn is_marker(record: &v1::StoredVersion) -> bool {
+    record.seal.as_ref().is_some_and(|seal| seal.media_type == DELETE_MARKER)
+}
+
+/// The bucket that `extent` is. One that holds objects and was never created has the defaults.
+pub fn find(view: &dyn View, extent: &Extent) -> Result<Option<v1::BucketRecord>, Error> {
+    let Some(bucket) = extent.bucket() else { return Ok(None) };
+    match read(view, &Table::Bucket.of(extent))? {
+        None if keep::objects_in(view, extent)? > 0 => Ok(Some(plain(bucket))),
+        found => Ok(found),
+    }
+}
+
+pub(super) fn plain(bucket: &BucketName) -> v1::BucketRecord {
+    v1::BucketRecord { name: bucket.to_string(), ..v1::BucketRecord::default() }
+}
+
+pub(super) fn existing(view: &dyn View, extent: &Extent) -> Result<v1::BucketRecord, Stop> {
+    find(view, extent)?.ok_or_else(|| Rejection::NotFound(format!("bucket {extent}")).into())
+}
+
+pub(super) fn upload_row(extent: &Extent, object: &str, id: &str) -> Vec<u8> {
+    Table::Upload.key(&[&name(extent), object.as_bytes(), &[0], id.as_bytes()])
+}
+
+fn check_begun(view: &dyn View, extent: &Extent, upload: &v1::UploadRecord) -> Result<(), Stop> {
+    let found = view.get(&upload_row(extent, &upload.name, &upload.id))?;
+    found.map(drop).ok_or_else(|| Rejection::NotFound("an upload with this id".to_owned()).into())
+}
+
+pub(super) fn key_in(extent: &Extent, object: &str) -> Result<ObjectKey, Rejection> {
+    let name: ObjectName = object.parse().map_err(not_allowed)?;
+    let bucket = extent.bucket().ok_or_else(|| not_allowed(format!("{extent} is no bucket")))?;
+    Ok(ObjectKey::in_bucket(extent.tenant.clone(), bucket.clone(), name))
+}
+
+pub(super) fn not_allowed(why: impl ToString) -> Rejection {
+    Rejection::NotAllowed(why.to_string())
+}
+
+/// Whether `put` is a part of its upload. Refuses what is neither that nor an object.
+fn is_part(Put { seal, options }: &Put) -> Result<bool, Rejection> {
+    let object = seal.key.object().ok_or_else(|| not_allowed("only objects of buckets are put so"))?.as_str();
+    let is_numbered = |upload: &v1::UploadRecord| {
+        let digits = object.strip_prefix(&parts_prefix(&upload.id)).filter(|digits| digits.len() == 5);
+        digits.and_then(|digits| digits.parse().ok()).is_some_and(|number| (1..=PARTS_MAX).contains(&number))
+    };
+    match (object.starts_with(RESERVED), is_disposable(&seal.media_type), &options.upload) {
+        (true, true, Some(upload)) if is_numbered(upload) => Ok(true),
+        (false, false, upload) if upload.as_ref().is_none_or(|upload| upload.name == object) => Ok(false),
+        _ => Err(not_allowed(format!("names that begin with {RESERVED} are for the parts of uploads"))),
+    }
+}
+
+fn check_expected(object: &v1::ObjectRecord, expected: Option<u32>) -> Result<(), Rejection> {
+    let current = object.live.as_ref().filter(|live| !is_marker(live)).map_or(0, |live| live.version);
+    match expected {
+        Some(expected) if expected != current => Err(Rejection::Unmet("the object is another by now".to_owned())),
+        _ => Ok(()),
+    }
+}
+
+/// The versions that a new one deletes.
+fn replaced(
+    view: &dyn View,
+    (name, object): (&[u8], &v1::ObjectRecord),
+    versioning: v1::Versioning,
+) -> Result<Vec<v1::StoredVersion>, Error> {
+    let is_null = |record: &v1::StoredVersion| record.terms.as_ref().is_some_and(|terms| terms.is_null);
+    Ok(match (versioning, &object.live) {
+        (v1::Versioning::Enabled, _) | (_, None) => Vec::new(),
+        (_, Some(live)) if is_null(live) => vec![live.clone()],
+        (v1::Versioning::Suspended, _) => older_live(view, name)?.into_iter().filter(is_null).collect(),
+        // It came through another door, where every version stays.
+        (v1::Versioning::Never, _) => Vec::new(),
+    })
+}
+
+fn set(bucket: &mut v1::BucketRecord, setting: &v1::BucketSetting) -> Result<(), Rejection> {
+    check_label("setting", &setting.name).map_err(not_allowed)?;
+    bucket.settings.retain(|other| other.name != setting.name);
+    bucket.settings.extend(Some(setting.clone()).filter(|setting| !setting.value.is_empty()));
+    if setting.value.len() > SETTING_BYTES_MAX || bucket.settings.len() > SETTINGS_MAX {
+        return Err(not_allowed(format!("a bucket has at most {SETTINGS_MAX} settings of {SETTING_BYTES_MAX} bytes")));
+    }
+    Ok(())
+}
+
+fn set_versioning(bucket: &mut v1::BucketRecord, wanted: i32) -> Result<(), Rejection> {
+    match v1::Versioning::try_from(wanted) {
+        Ok(v1::Versioning::Suspended) if bucket.lock.is_some() => {
+            Err(Rejection::Unmet("a bucket with Object Lock keeps its versioning".to_owned()))
+        }
+        Ok(wanted @ (v1::Versioning::Enabled | v1::Versioning::Suspended)) => {
+            bucket.set_versioning(wanted);
+            Ok(())
+        }
+        Ok(v1::Versioning::Never) | Err(_) => Err(not_allowed("versioning is enabled or suspended")),
+    }
+}
+
+impl Machine {
+    pub(in crate::catalog) fn put(
+        &mut self,
+        overlay: &mut Overlay<'_>,
+        at: At<'_>,
+        put: &Put,
+    ) -> Result<Outcome, Stop> {
+        let (Put { seal, options }, layout) = (put, self.initialised()?);
+        let (named, promise) = self.profiles_of(&layout, seal)?;
+        check_structure(seal, named, &layout).map_err(Rejection::Malformed)?;
+        if let Some(earlier) = by_instance(overlay, seal.instance)? {
+            return Ok(sealed_before(&layout, seal, living(overlay, earlier)?)?);
+        }
+        if self.own_stage(seal)?.is_some() {
+            return Err(Rejection::Unsettled.into());
+        }
+        let (is_part, extent, name) = (is_part(put)?, Extent::of(&seal.key), keys::object_name(&seal.key));
+        let bucket = existing(overlay, &extent)?;
+        options.upload.iter().try_for_each(|upload| check_begun(overlay, &extent, upload))?;
+        let object = read_object(overlay, &name)?.unwrap_or_default();
+        check_expected(&object, options.expected)?;
+        let versioning = if is_part { v1::Versioning::Never } else { bucket.versioning() };
+        let asked = options.terms.clone().unwrap_or_default();
+        let terms = v1::Terms { is_null: versioning != v1::Versioning::Enabled, ..asked };
+        let terms = lock::first_terms(&bucket, at, seal, terms)?;
+        let worth = self.worth(&layout, seal, promise);
+        let sealed = SealedInstance { terms, ..next_version(&layout, at, seal, &object, (promise, worth))? };
+        let doomed = replaced(overlay, (&name, &object), versioning)?;
+        self.allow_discarding(overlay, at, &seal.key, &doomed)?;
+
+        self.store_sealed(overlay, at, &name, object, &sealed)?;
+        self.discard(overlay, at, &seal.key, doomed)?;
+        if let Some(upload) = options.upload.as_ref().filter(|_| !is_part) {
+            self.end_upload(overlay, at, &extent, upload)?;
+        }
+        // From now on it outlives its objects.
+        if bucket.created_millis == 0 {
+            overlay.put(Table::Bucket.of(&extent), frame(&v1::BucketRecord { created_millis: at.time.0, ..bucket }));
+        }
+        Ok(Outcome::Sealed { sealed: Box::new(sealed), first: true })
+    }
+
+    pub(in crate::catalog) fn change_bucket(
+        &mut self,
+        overlay: &mut Overlay<'_>,
+        at: At<'_>,
+        Change { extent, kind }: &Change,
+    ) -> Result<Outcome, Stop> {
+        self.initialised()?;
+        match kind {
+            Kind::Create(has_lock) => {
+                self.create_bucket(overlay, at, extent, has_lock.then(v1::ObjectLock::default))?
+            }
+            Kind::Remove(_) => self.remove_bucket(overlay, at, extent)?,
+            Kind::Versioning(wanted) => {
+                let detail = if *wanted == v1::Versioning::Enabled as i32 { "versioning on" } else { "versioning off" };
+                self.set_up(overlay, at, (extent, detail), |bucket| set_versioning(bucket, *wanted))?;
+            }
+            Kind::Lock(wanted) => {
+                self.set_up(overlay, at, (extent, &lock::default_in_words(wanted)), |it| lock::set(it, *wanted))?;
+            }
+            Kind::Setting(setting) => self.set_up(overlay, at, (extent, &setting.name), |it| set(it, setting))?,
+            Kind::Amend(amend) => self.amend(overlay, at, extent, amend)?,
+            Kind::Delete(v1::VersionName { name, version }) => {
+                let at = At { bypasses_governance: true, ..at };
+                return self.delete(overlay, at, &key_in(extent, name)?, Some(VersionNumber(*version)));
+            }
+            Kind::BeginUpload(upload) => begin_upload(overlay, at, extent, upload)?,
+            Kind::AbortUpload(upload) => self.end_upload(overlay, at, extent, upload)?,
+        }
+        Ok(Outcome::Done)
+    }
+
+    fn create_bucket(
+        &mut self,
+        overlay: &mut Overlay<'_>,
+        at: At<'_>,
+        extent: &Extent,
+        lock: Option<v1::ObjectLock>,
+    ) -> Result<(), Stop> {
+        let name = extent.bucket().filter(|name| name.as_str() != STUDIES);
+        let name = name.ok_or_else(|| not_allowed(format!("{extent} cannot be made a bucket")))?;
+        match find(overlay, extent)? {
+            Some(known) if known.lock.is_none() && lock.is_some() => {
+                Err(Rejection::Unmet(format!("{extent} is there already, without Object Lock")).into())
+            }
+            Some(_) => Ok(()),
+            None => {
+                let versioning = if lock.is_some() { v1::Versioning::Enabled } else { v1::Versioning::Never } as i32;
+                let bucket = v1::BucketRecord { created_millis: at.time.0, versioning, lock, ..plain(name) };
+                overlay.put(Table::Bucket.of(extent), frame(&bucket));
+                let detail = if lock.is_some() { "with Object Lock" } else { "" };
+                self.append(overlay, at, Event::new("create-bucket", Some(extent.clone()), detail));
+                Ok(())
+            }
+        }
+    }
+
+    fn remove_bucket(&mut self, overlay: &mut Overlay<'_>, at: At<'_>, extent: &Extent) -> Result<(), Stop> {
+        if find(overlay, extent)?.is_none() {
+            return Ok(());
+        }
+        self.check_settled(extent)?;
+        if keep::objects_in(overlay, extent)? > 0 || !within(overlay, Table::Upload.of(extent), 1)?.is_empty() {
+            return Err(Rejection::Unmet(format!("{extent} is not empty")).into());
+        }
+        overlay.delete(Table::Bucket.of(extent));
+        self.append(overlay, at, Event::new("delete-bucket", Some(extent.clone()), ""));
+        Ok(())
+    }
+
+    fn set_up(
+        &mut self,
+        overlay: &mut Overlay<'_>,
+        at: At<'_>,
+        (extent, detail): (&Extent, &str),
+        change: impl FnOnce(&mut v1::BucketRecord) -> Result<(), Rejection>,
+    ) -> Result<(), Stop> {
+        let mut bucket = existing(overlay, extent)?;
+        change(&mut bucket)?;
+        overlay.put(Table::Bucket.of(extent), frame(&bucket));
+        self.append(overlay, at, Event::new("set-bucket", Some(extent.clone()), detail));
+        Ok(())
+    }
+
+    /// Forgets an upload, if it is there, and deletes its parts: at most [`PARTS_MAX`], in some tenths of a second.
+    fn end_upload(
+        &mut self,
+        overlay: &mut Overlay<'_>,
+        at: At<'_>,
+        extent: &Extent,
+        upload: &v1::UploadRecord,
+    ) -> Result<(), Error> {
+        let row = upload_row(extent, &upload.name, &upload.id);
+        if overlay.get(&row)?.is_none() {
+            return Ok(());
+        }
+        overlay.delete(row);
+        let parts = keys::object(&[&name(extent), parts_prefix(&upload.id).as_bytes()].concat());
+        for (_, value) in within(overlay, parts, PARTS_MAX as usize)? {
+            let Some(part) = open::<v1::ObjectRecord>("object record", &value)?.live else { continue };
+            let seal = required("seal", part.seal)?;
+            if is_disposable(&seal.media_type)
+                && let Err(Stop::Fail(error)) =
+                    self.delete(overlay, at, &parse("key", seal.key)?, Some(VersionNumber(part.version)))
+            {
+                return Err(error);
+            }
+        }
+        Ok(())
+    }
+}
+
+fn begin_upload(overlay: &mut Overlay<'_>, at: At<'_>, extent: &Extent, upload: &v1::UploadRecord) -> Result<(), Stop> {
+    let bucket = existing(overlay, extent)?;
+    key_in(extent, &upload.name)?;
+    let is_id = upload.id.len() == 32 && upload.id.bytes().all(|digit| digit.is_ascii_hexdigit());
+    if !is_id || upload.name.starts_with(RESERVED) || upload.encoded_len() > UPLOAD_BYTES_MAX {
+        return Err(not_allowed("the upload has no sound id, name or size").into());
+    }
+    upload.terms.iter().try_for_each(|terms| lock::check_fits(&bucket, terms))?;
+    let row = upload_row(extent, &upload.name, &upload.id);
+    if overlay.get(&row)?.is_none() {
+        let by = at.origin.on_behalf_of.clone();
+        overlay.put(row, frame(&v1::UploadRecord { began_millis: at.time.0, by, ..upload.clone() }));
+    }
+    Ok(())
+}

@@ -1,0 +1,221 @@
+//! Object Lock: the retention and the legal hold of one version in a bucket. Also its tags, which change in the same way.
+//!
+//! **Invariants.**
+//! - [`check_unlocked`] is asked before a version is deleted, whoever asks and through whichever door. What is in the trash gets no lock.
+//! - While a retention lasts, its date moves no nearer and its mode stays. Only in governance mode can that be overridden.
+//! - Dates are compared with the retention clock ([`super::keep`]). So a lock may end late, and never early.
+//!
+//! SPEC: Amazon S3 User Guide, "Locking objects with Object Lock".
+
+use super::bucket::{self, existing, is_marker, key_in, not_allowed};
+use super::log::Event;
+use super::rows::{Table, within};
+use super::trash::{VERSIONS_AT_ONCE, is_trashed};
+use super::{BUCKETS_VERSION, state};
+use crate::catalog::machine::{At, Machine, Stop};
+use crate::catalog::query::{read_object, read_version};
+use crate::catalog::{Error, Overlay, Rejection, Seal, View, keys};
+use crate::documents::{DELETE_MARKER, is_disposable};
+use crate::ids::{Date, Extent, ObjectKey, VersionNumber, WallMillis};
+use crate::wire::{fixed, frame, required, v1};
+use v1::amend::Kind;
+
+/// Longest tags of a version, encrypted: ten of 384 characters, each of up to four bytes.
+pub const TAGS_BYTES_MAX: usize = 16 << 10;
+/// Longest retention by default: that of S3.
+const YEARS_MAX: u32 = 100;
+const DAY_MILLIS: u64 = 86_400_000;
+
+fn mode(is_compliance: bool) -> &'static str {
+    if is_compliance { "compliance" } else { "governance" }
+}
+
+/// For how many days new versions are retained. Years count all leap days that they may have.
+fn days(lock: &v1::ObjectLock) -> u64 {
+    u64::from(lock.days) + u64::from(lock.years) * 365 + u64::from(lock.years.div_ceil(4))
+}
+
+pub(super) fn default_in_words(lock: &v1::ObjectLock) -> String {
+    match days(lock) {
+        0 => "Object Lock without a default".to_owned(),
+        days => format!("Object Lock: {days} days of {}", mode(lock.compliance)),
+    }
+}
+
+pub(super) fn set(bucket: &mut v1::BucketRecord, wanted: v1::ObjectLock) -> Result<(), Rejection> {
+    if bucket.versioning() != v1::Versioning::Enabled {
+        return Err(Rejection::Unmet("Object Lock needs versioning".to_owned()));
+    }
+    if days(&wanted) > days(&v1::ObjectLock { years: YEARS_MAX, ..v1::ObjectLock::default() }) {
+        return Err(not_allowed(format!("versions are retained for at most {YEARS_MAX} years by default")));
+    }
+    bucket.lock = Some(wanted);
+    Ok(())
+}
+
+/// Refuses terms that a version in this bucket cannot have.
+pub(super) fn check_fits(bucket: &v1::BucketRecord, terms: &v1::Terms) -> Result<(), Rejection> {
+    if bucket.lock.is_none() && (terms.retention.is_some() || terms.legal_hold.is_some()) {
+        return Err(not_allowed(format!("bucket {} has no Object Lock", bucket.name)));
+    }
+    if terms.tags.len() > TAGS_BYTES_MAX {
+        return Err(not_allowed(format!("tags have at most {TAGS_BYTES_MAX} bytes")));
+    }
+    Ok(())
+}
+
+/// The terms of a new version: what was asked for, else the default of its bucket. Markers and what is disposable get no lock.
+pub(super) fn first_terms(
+    bucket: &v1::BucketRecord,
+    at: At<'_>,
+    seal: &Seal,
+    asked: v1::Terms,
+) -> Result<v1::Terms, Rejection> {
+    check_fits(bucket, &asked)?;
+    if seal.media_type == DELETE_MARKER || is_disposable(&seal.media_type) {
+        return Ok(v1::Terms { is_null: asked.is_null, ..v1::Terms::default() });
+    }
+    let default = bucket.lock.filter(|lock| days(lock) > 0).map(|lock| v1::RetainUntil {
+        until_millis: at.time.0.saturating_add(days(&lock) * DAY_MILLIS),
+        compliance: lock.compliance,
+    });
+    Ok(v1::Terms { retention: asked.retention.or(default), ..asked })
+}
+
+/// The retention of `terms`, while it lasts.
+fn lasting(view: &dyn View, terms: &v1::Terms) -> Result<Option<v1::RetainUntil>, Error> {
+    let Some(retention) = terms.retention else { return Ok(None) };
+    Ok((state(view)?.clock_millis < retention.until_millis).then_some(retention))
+}
+
+fn retained(key: &ObjectKey, version: u32, retention: v1::RetainUntil) -> Stop {
+    let (until, mode) = (Date(WallMillis(retention.until_millis)), mode(retention.compliance));
+    Rejection::Retained(format!("Object Lock keeps version {version} of {key} until {until}, in {mode} mode")).into()
+}
+
+/// Refuses while a lock keeps this version.
+pub(super) fn check_unlocked(
+    view: &dyn View,
+    at: At<'_>,
+    key: &ObjectKey,
+    record: &v1::StoredVersion,
+) -> Result<(), Stop> {
+    let Some(terms) = &record.terms else { return Ok(()) };
+    if terms.legal_hold() {
+        return Err(Rejection::Held(format!("version {} of {key} is under a legal hold", record.version)).into());
+    }
+    match lasting(view, terms)? {
+        Some(retention) if retention.compliance || !at.bypasses_governance => {
+            Err(retained(key, record.version, retention))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Has the retention clock moved when these terms end. Those of one second share a row.
+pub(in crate::catalog) fn note_expiry(overlay: &mut Overlay<'_>, terms: &v1::Terms) {
+    if let Some(retention) = terms.retention {
+        overlay.put(Table::Expiry.key(&[&retention.until_millis.div_ceil(1_000).to_be_bytes()]), Vec::new());
+    }
+}
+
+fn expiry(row: &[u8]) -> Result<WallMillis, Error> {
+    Ok(WallMillis(u64::from_be_bytes(fixed("expiry", &row[2..])?).saturating_mul(1_000)))
+}
+
+/// When the next retention ends that the retention clock has not passed.
+pub fn next_expiry(view: &dyn View) -> Result<Option<WallMillis>, Error> {
+    within(view, Table::Expiry.key(&[]), 1)?.first().map(|(row, _)| expiry(row)).transpose()
+}
+
+/// Forgets the ends that the retention clock has passed.
+pub(super) fn forget_expired(overlay: &mut Overlay<'_>) -> Result<(), Error> {
+    let ahead = Table::Expiry.key(&[&(state(overlay)?.clock_millis / 1_000 + 1).to_be_bytes()]);
+    for (row, _) in overlay.scan(&Table::Expiry.key(&[]), &ahead, VERSIONS_AT_ONCE)? {
+        overlay.delete(row);
+    }
+    Ok(())
+}
+
+impl Machine {
+    /// The terms of what is sealed through another door than S3: the default of a bucket holds there, too.
+    pub(in crate::catalog) fn plain_terms(&self, view: &dyn View, at: At<'_>, seal: &Seal) -> Result<v1::Terms, Stop> {
+        let has_buckets = self.layout.as_ref().is_some_and(|layout| layout.format >= BUCKETS_VERSION);
+        match has_buckets.then(|| bucket::find(view, &Extent::of(&seal.key))).transpose()?.flatten() {
+            Some(bucket) => Ok(first_terms(&bucket, at, seal, v1::Terms::default())?),
+            None => Ok(v1::Terms::default()),
+        }
+    }
+
+    pub(super) fn amend(
+        &mut self,
+        overlay: &mut Overlay<'_>,
+        at: At<'_>,
+        extent: &Extent,
+        amend: &v1::Amend,
+    ) -> Result<(), Stop> {
+        let of = required("of", amend.of.as_ref()).map_err(not_allowed)?;
+        let (bucket, key, version) = (existing(overlay, extent)?, key_in(extent, &of.name)?, VersionNumber(of.version));
+        if self.staged.contains_key(&key) {
+            return Err(Rejection::Unsettled.into());
+        }
+        let name = keys::object_name(&key);
+        let is_there = |record: &v1::StoredVersion| record.deleted.is_none() && !is_marker(record);
+        let mut record = match read_version(overlay, &name, version)?.filter(is_there) {
+            Some(record) if !is_trashed(overlay, &name, version.0)? => record,
+            _ => return Err(Rejection::NotFound(format!("version {version} of {key}")).into()),
+        };
+        let mut terms = record.terms.take().unwrap_or_default();
+        let (action, detail) = match required("kind", amend.kind.as_ref()).map_err(not_allowed)? {
+            Kind::Retention(new) => {
+                let is_weaker =
+                    |old: &v1::RetainUntil| new.until_millis < old.until_millis || new.compliance != old.compliance;
+                let overridden = lasting(overlay, &terms)?.filter(is_weaker);
+                if let Some(old) = overridden.filter(|old| old.compliance || !amend.bypass_governance) {
+                    return Err(retained(&key, version.0, old));
+                }
+                terms.retention = Some(*new).filter(|new| new.until_millis > 0);
+                let action = if overridden.is_some() { "bypass-governance" } else { "retain" };
+                (action, format!(" until {}, {}", Date(WallMillis(new.until_millis)), mode(new.compliance)))
+            }
+            Kind::LegalHold(is_on) => {
+                terms.legal_hold = Some(*is_on);
+                (if *is_on { "hold" } else { "release" }, String::new())
+            }
+            Kind::Tags(tags) => {
+                terms.tags = tags.clone();
+                ("tag", String::new())
+            }
+        };
+        check_fits(&bucket, &terms)?;
+
+        note_expiry(overlay, &terms);
+        record.terms = Some(terms).filter(|terms| *terms != v1::Terms::default());
+        let object = read_object(overlay, &name)?.unwrap_or_default();
+        let current = if object.live.as_ref().is_some_and(|live| live.version == version.0) {
+            Some(record)
+        } else {
+            overlay.put(keys::version(&name, version), frame(&record));
+            object.live.clone()
+        };
+        self.set_current(overlay, at, &key, &object, current)?;
+        let mut event = Event::of_version(action, &key, version);
+        event.detail.push_str(&detail);
+        self.append(overlay, at, event);
+        Ok(())
+    }
+
+    /// Records that a version is deleted whose retention lasts.
+    pub(super) fn note_bypass(
+        &mut self,
+        overlay: &mut Overlay<'_>,
+        at: At<'_>,
+        key: &ObjectKey,
+        record: &v1::StoredVersion,
+    ) -> Result<(), Error> {
+        if record.terms.as_ref().map(|terms| lasting(overlay, terms)).transpose()?.flatten().is_some() {
+            self.append(overlay, at, Event::of_version("bypass-governance", key, VersionNumber(record.version)));
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,73 @@
+//! Key pairs: who signs requests of S3, and in which buckets they have which roles.
+//!
+//! **Invariants.** A key pair has no roles but its own, and none outside its tenant. Studies it can only read, and only by a grant that names
+//! their bucket in full.
+
+use std::collections::BTreeSet;
+
+use super::{Need, Policy, Within, check_label, ensure};
+use crate::catalog::govern::bucket::STUDIES;
+use crate::ids::{BucketName, Tenant};
+use crate::wire::{Parsed, text, v1};
+
+/// The kind of the subjects of key pairs: a door, which gateways name once they have checked a signature.
+pub const S3: &str = "s3";
+/// The roles that a key pair can have.
+pub const KEY_PAIR_ROLES: [&str; 4] = ["reader", "writer", "curator", "operator"];
+
+impl Policy {
+    /// The key pair with this access key ID, unless it is revoked.
+    pub fn key_pair(&self, id: &str) -> Option<&v1::KeyPair> {
+        self.0.key_pairs.iter().find(|pair| pair.id == id && !self.is_revoked(&subject_of(pair)))
+    }
+
+    /// Whether the key pair of this name has one of the roles that `need` asks for.
+    pub(super) fn key_pair_may(&self, name: &str, need: Need, within: Within<'_>) -> bool {
+        let Some(pair) = self.0.key_pairs.iter().find(|pair| pair.name == name) else { return false };
+        let (tenant, bucket) = match within {
+            Within::Anywhere => (pair.tenant.as_str(), None),
+            Within::Tenant(tenant) => (tenant.as_str(), Some(STUDIES)),
+            Within::Bucket(tenant, bucket) => (tenant.as_str(), Some(bucket.as_str())),
+            Within::Cluster => return false,
+        };
+        let reaching = pair.grants.iter().filter(|grant| bucket.is_none_or(|bucket| reaches(grant, bucket)));
+        pair.tenant == tenant && reaching.flat_map(|grant| &grant.roles).any(|role| need.roles.contains(&role.as_str()))
+    }
+}
+
+/// As the audit log names it.
+pub fn subject_of(pair: &v1::KeyPair) -> String {
+    format!("{S3}/{}", pair.name)
+}
+
+/// Whether a grant is for this bucket.
+pub fn reaches(grant: &v1::BucketGrant, bucket: &str) -> bool {
+    let begins = |start| bucket != STUDIES && bucket.starts_with(start);
+    grant.bucket == bucket || grant.bucket.strip_suffix('*').is_some_and(begins)
+}
+
+fn check_grant(grant: &v1::BucketGrant) -> Parsed<()> {
+    // Three more letters make a name of every sound beginning.
+    let name = grant.bucket.strip_suffix('*').map_or_else(|| grant.bucket.clone(), |start| format!("{start}aaa"));
+    text::<BucketName>("key_pairs.grants.bucket", &name)?;
+    let roles = if grant.bucket == STUDIES { &KEY_PAIR_ROLES[..1] } else { &KEY_PAIR_ROLES };
+    let is_known = !grant.roles.is_empty() && grant.roles.iter().all(|role| roles.contains(&role.as_str()));
+    let rule = || format!("{:?} in {} must be some of {}", grant.roles, grant.bucket, roles.join(", "));
+    ensure(is_known, "key_pairs.grants.roles", rule)
+}
+
+pub(super) fn check(pairs: &[v1::KeyPair]) -> Parsed<()> {
+    let (mut names, mut ids) = (BTreeSet::new(), BTreeSet::new());
+    pairs.iter().try_for_each(|pair| {
+        check_label("key_pairs.name", &pair.name)?;
+        text::<Tenant>("key_pairs.tenant", &pair.tenant)?;
+        let is_plain = pair.id.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
+        let rule = || format!("{:?} must be 3 to 128 letters, digits, '-', '_' and '.'", pair.id);
+        ensure(is_plain && (3..=128).contains(&pair.id.len()), "key_pairs.id", rule)?;
+        ensure(names.insert(&pair.name), "key_pairs.name", || format!("{} is there twice", pair.name))?;
+        ensure(ids.insert(&pair.id), "key_pairs.id", || format!("{} is there twice", pair.id))?;
+        let rule = || format!("of {} is missing: `pacsvault key-pair create` makes it", pair.name);
+        ensure(!pair.sealed_secret.is_empty(), "key_pairs.sealed_secret", rule)?;
+        pair.grants.iter().try_for_each(check_grant)
+    })
+}
