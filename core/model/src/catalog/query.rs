@@ -180,6 +180,12 @@ pub fn list(
     list_of(view, tenant, scope, (page_token, rows_max), |_, object| Ok(object.live))
 }
 
+/// The page token with which [`list`] begins at `name` within `scope`, or behind it if there is none such. Among studies that is a UID,
+/// and in a study `SERIES`, or `SERIES 00 INSTANCE`; or any text that sorts before `@`.
+pub fn token_from(tenant: &Tenant, scope: &Scope, name: &str) -> Vec<u8> {
+    token(&[&keys::listed(tenant, scope).0, name.as_bytes()].concat())
+}
+
 /// [`list`] of the version that `shown` picks of each object, given its name and row.
 pub(super) fn list_of(
     view: &dyn View,
