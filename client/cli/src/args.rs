@@ -1,6 +1,7 @@
 //! Arguments: what can be asked, and help that teaches it.
 
 pub mod backup;
+pub mod buckets;
 mod content;
 pub mod govern;
 mod healing;

@@ -4,6 +4,7 @@
 //! **Invariants.** Nothing is guessed about who does not answer. What JSON says of a stored object is its key and where it lies, never
 //! an attribute of a patient: whoever may show those adds them.
 
+pub mod buckets;
 pub mod cluster;
 pub mod json;
 pub mod text;

@@ -56,7 +56,7 @@ impl Asking<'_> {
         let (mut policy, now) = (self.governance.policy().message().clone(), self.governance.now()?);
         if !sees_all {
             policy.tenants.retain(|own| own.name == asked.tenant);
-            (policy.grants, policy.revoked) = Default::default();
+            (policy.grants, policy.revoked, policy.key_pairs) = Default::default();
         }
         let (layout, whole) = (self.governance.replica()?.layout(), self.governance.policy());
         let reply = self.governance.scan(move |view| {

@@ -31,6 +31,12 @@ pub enum Govern {
     /// Show, grant and revoke roles; take emergency access
     #[command(subcommand)]
     Access(Access),
+    /// Access keys for S3, with roles in buckets
+    #[command(subcommand)]
+    KeyPair(super::buckets::KeyPair),
+    /// Buckets as S3 shows them
+    #[command(subcommand)]
+    Bucket(super::buckets::Bucket),
     /// Show or replace the whole policy, as TOML
     #[command(subcommand)]
     Policy(Policy),
@@ -131,7 +137,7 @@ pub enum Access {
     /// Who the cluster takes you for, and your roles
     #[command(after_help = "Example:\n  pacsvault access whoami")]
     Whoami,
-    /// All grants, and who is revoked
+    /// All grants and key pairs, and who is revoked
     #[command(after_help = "Example:\n  pacsvault access list")]
     List,
     /// Give roles in a tenant

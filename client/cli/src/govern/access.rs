@@ -5,13 +5,13 @@ use std::{collections::BTreeMap, fs};
 use pacsvault_client::Client;
 use pacsvault_model::{
     catalog::govern::{Govern, access::differences},
-    policy::{ALL, Policy, kind_of},
+    policy::{ALL, Policy, key_pair::S3, kind_of},
     wire::v1,
 };
 use pacsvault_security::oidc::Login;
 use serde_json::json;
 
-use super::{about, destroy, done, dry_run, show};
+use super::{about, buckets::show_key_pairs, destroy, done, dry_run, show};
 use crate::{
     Context,
     args::govern::{self as args, Access, Roles},
@@ -54,11 +54,21 @@ pub(super) async fn access(context: &Context, command: Access) -> Result<(), Fai
         Access::List => {
             let policy = whole(&client).await?;
             show_grants(context, &policy.grants);
+            if !policy.key_pairs.is_empty() {
+                if !context.out.json {
+                    context.out.say("\nkey pairs of S3, as subjects s3/NAME:");
+                }
+                show_key_pairs(context.out, &policy, &policy.key_pairs);
+            }
             policy
                 .revoked
                 .iter()
                 .for_each(|it| context.out.either(&json!({"revoked": it}), || format!("revoked: {it}")));
             Ok(())
+        }
+        Access::Grant { roles, .. } | Access::Withdraw(roles) if kind_of(&roles.subject) == S3 => {
+            let failure = Failure::usage("a key pair has its roles in buckets, not in a tenant");
+            Err(failure.hint("`pacsvault key-pair grant --help` shows how to change them"))
         }
         Access::Grant { roles, unattended } => {
             let grant = v1::Grant { tenant: tenant(&roles), to: roles.subject, roles: roles.roles, unattended };

@@ -4,6 +4,7 @@
 
 mod access;
 pub mod audit;
+mod buckets;
 pub mod keep;
 pub mod login;
 pub mod remove;
@@ -30,6 +31,8 @@ pub async fn run(context: &Context, command: Govern) -> Result<(), Failure> {
         Govern::Login { step_up, port } => login::login(context, step_up, port).await,
         Govern::Logout => login::logout(context),
         Govern::Access(command) => access::access(context, command).await,
+        Govern::KeyPair(command) => buckets::key_pair(context, command).await,
+        Govern::Bucket(command) => buckets::bucket(context, command).await,
         Govern::Policy(command) => access::policy(context, command).await,
         Govern::Audit(command) => audit::run(context, command).await,
         Govern::Reports(command) => reports::run(context, command).await,
