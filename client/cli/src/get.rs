@@ -28,6 +28,7 @@ use pacsvault_model::{
     ids::{Collection, Digest, Leaf, ObjectKey, Place, Uid, VersionNumber},
 };
 use pacsvault_ports::peer::{Class, Fault, Freshness, Scope};
+use pacsvault_view::buckets::{is_marker, is_part};
 use serde_json::json;
 use tokio::sync::mpsc;
 
@@ -68,6 +69,11 @@ pub async fn run(context: &Context, args: Get) -> Result<(), Failure> {
 
 async fn one(context: &Context, client: &Client, args: &Get, key: ObjectKey) -> Result<(), Failure> {
     let sealed = client.lookup(&key, args.number.map(VersionNumber)).await?;
+    if is_marker(&sealed) {
+        let text = format!("version {} of {key} is a delete marker: it has no content", sealed.version);
+        let hint = "`pacsvault head KEY --versions` lists the others, and --version N reads one";
+        return Err(Failure::failed("PV-NOT-FOUND", text).hint(hint));
+    }
     if args.out.as_deref() == Some(Path::new("-")) {
         return to_stdout(client, &sealed, args.range).await;
     }
@@ -117,13 +123,16 @@ struct Summary {
     failed: u64,
     /// Older versions with other content that nobody asked for.
     older: u64,
+    /// Objects whose current version is a delete marker.
+    markers: u64,
 }
 
 impl Summary {
     fn value(&self, took: Duration) -> serde_json::Value {
-        let Self { files, bytes, failed, older } = self;
+        let Self { files, bytes, failed, older, markers } = self;
         json!({"summary": {
             "files": files, "bytes": bytes, "seconds": took.as_secs_f64(), "failed": failed, "older_versions_left": older,
+            "delete_markers": markers,
         }})
     }
 }
@@ -173,6 +182,12 @@ async fn many(context: &Context, client: &Client, args: &Get, found: Vec<SealedI
         let (files, bytes) = (counted(summary.files, "file"), size_text(summary.bytes));
         format!("read {files}, {bytes} in {:.1} s", took.as_secs_f64())
     });
+    if summary.markers > 0 && !context.out.json {
+        remark(format!(
+            "note: left out {} whose current version is a delete marker",
+            counted(summary.markers, "object")
+        ));
+    }
     if summary.older > 0 && !context.out.json {
         let older = counted(summary.older, "older version");
         remark(format!(
@@ -205,7 +220,7 @@ async fn with_versions(
     all: bool,
     summary: &mut Summary,
 ) -> Result<[Vec<Wanted>; 2], Fault> {
-    let mut others = stream::iter(found)
+    let mut others = stream::iter(found.into_iter().filter(|sealed| !is_part(sealed)))
         .map(|newest| async move {
             let others = other_contents(client, &newest).await?;
             Ok::<_, Fault>((newest, others))
@@ -215,7 +230,11 @@ async fn with_versions(
     while let Some(found) = others.next().await {
         let (newest, others) = found?;
         let contents: Contents = iter::once(&newest).chain(&others).filter_map(SealedInstance::digest).collect();
-        first.push(Wanted { sealed: newest, older: None, contents: contents.clone() });
+        if is_marker(&newest) {
+            summary.markers += 1;
+        } else {
+            first.push(Wanted { sealed: newest, older: None, contents: contents.clone() });
+        }
         if all {
             let older =
                 |sealed: SealedInstance| Wanted { older: Some(sealed.version), sealed, contents: contents.clone() };

@@ -5,12 +5,15 @@ use std::{collections::BTreeSet, str::FromStr};
 use pacsvault_client::Client;
 use pacsvault_dicom::keyword;
 use pacsvault_model::{
-    catalog::SealedInstance,
+    catalog::{SealedInstance, command::Attribute},
     ids::{self, ObjectKey, Tenant, VersionNumber},
     layout::Layout,
 };
 use pacsvault_ports::peer::{Class, Fault, ListPage, Scope};
-use pacsvault_view::json;
+use pacsvault_view::{
+    buckets::{is_marker, is_part, terms_text},
+    json,
+};
 use serde_json::{Map, Value, json};
 
 use super::{
@@ -19,6 +22,8 @@ use super::{
     failure::Failure,
     output::{counted, failures, remark, size_text, table, time_text},
 };
+
+const MARKER: &str = "delete marker";
 
 /// All pages of a listing as one.
 pub async fn everything(client: &Client, scope: &Scope) -> Result<ListPage, Fault> {
@@ -35,14 +40,15 @@ pub async fn everything(client: &Client, scope: &Scope) -> Result<ListPage, Faul
     }
 }
 
-/// Older versions of an object whose content no newer one has, newest first.
+/// Older versions of an object whose content no newer one has, newest first. Delete markers have none.
 pub async fn other_contents(client: &Client, newest: &SealedInstance) -> Result<Vec<SealedInstance>, Fault> {
     if newest.highest.unwrap_or(newest.version) == VersionNumber(1) {
         return Ok(Vec::new());
     }
     let mut contents = BTreeSet::new();
     let versions = client.versions_of(newest).await?.into_iter().rev();
-    Ok(versions.filter(|version| contents.insert(version.seal.content_id)).skip(1).collect())
+    let distinct = versions.filter(|version| !is_marker(version) && contents.insert(version.seal.content_id));
+    Ok(distinct.filter(|version| version.version != newest.version).collect())
 }
 
 fn attribute(sealed: &SealedInstance, tag: u32) -> &str {
@@ -170,6 +176,8 @@ fn survives_text(sealed: &SealedInstance) -> String {
 /// `others` older versions have other content.
 fn instance_row(sealed: &SealedInstance, others: usize) -> Vec<String> {
     let kind = match (sealed.seal.key.is_instance(), attribute(sealed, 0x0008_0060)) {
+        (false, _) if is_marker(sealed) => MARKER.to_owned(),
+        (false, _) if is_part(sealed) => "part of an upload".to_owned(),
         (false, _) => sealed.seal.media_type.clone(),
         (true, "") => "DICOM".to_owned(),
         (true, modality) => format!("{modality} #{}", attribute(sealed, 0x0020_0013)),
@@ -195,7 +203,9 @@ pub async fn head(context: &Context, args: Head) -> Result<(), Failure> {
             all.iter().for_each(|sealed| context.out.value(&json::instance(sealed)));
         } else {
             let rows: Vec<Vec<String>> = all.iter().map(version_row).collect();
-            context.out.say(table(&["VERSION", "STORED", "SIZE", "BLAKE3", "SURVIVES"], &rows));
+            let lock = key.object().map(|_| "LOCK");
+            let headers = Vec::from_iter(["VERSION", "STORED", "SIZE", "BLAKE3", "SURVIVES"].into_iter().chain(lock));
+            context.out.say(table(&headers, &rows));
         }
         return Ok(());
     }
@@ -204,7 +214,7 @@ pub async fn head(context: &Context, args: Head) -> Result<(), Failure> {
     let sealed = sealed.now(&layout);
     let seal = &sealed.seal;
     let attributes: Map<String, Value> =
-        sealed.attributes().iter().map(|it| (keyword(it.tag), Value::from(it.value.as_str()))).collect();
+        told_attributes(&sealed).map(|it| (keyword(it.tag), Value::from(it.value.as_str()))).collect();
     let placement: Vec<Value> = seal.stripes.iter().map(|stripe| json::stripe(stripe, &layout)).collect();
     let mut value = json::instance(&sealed);
     if let Value::Object(fields) = &mut value {
@@ -222,8 +232,16 @@ pub async fn head(context: &Context, args: Head) -> Result<(), Failure> {
     Ok(())
 }
 
+/// In a bucket the private ones, of odd groups, are what the gateway keeps for S3.
+fn told_attributes(sealed: &SealedInstance) -> impl Iterator<Item = &Attribute> {
+    sealed.attributes().iter().filter(|it| sealed.seal.key.object().is_none() || it.tag & 0x1_0000 == 0)
+}
+
 /// BLAKE3 of the content, if a key tells it.
 fn digest_text(sealed: &SealedInstance) -> String {
+    if is_marker(sealed) {
+        return format!("none: a {MARKER}");
+    }
     sealed.digest().map_or_else(|| "unknown without keys".to_owned(), |digest| digest.to_string())
 }
 
@@ -234,6 +252,7 @@ fn version_row(sealed: &SealedInstance) -> Vec<String> {
         size_text(sealed.seal.size_bytes),
         digest_text(sealed),
         survives_text(sealed),
+        terms_text(&sealed.terms),
     ]
 }
 
@@ -263,9 +282,13 @@ fn head_words(sealed: &SealedInstance, layout: &Layout) -> String {
         ("shards by site", format!("{} in {}", sites.join(", "), counted(seal.stripes.len(), "stripe"))),
     ];
     let mut lines: Vec<String> = facts.iter().map(|(name, value)| format!("{name:<15} {value}")).collect();
-    if !sealed.attributes().is_empty() {
+    if seal.key.object().is_some() && !is_marker(sealed) {
+        let terms = terms_text(&sealed.terms);
+        lines.push(format!("{:<15} {}", "lock", if terms.is_empty() { "none" } else { &terms }));
+    }
+    if told_attributes(sealed).next().is_some() {
         lines.push("attributes".to_owned());
-        lines.extend(sealed.attributes().iter().map(|it| format!("  {:<30} {}", keyword(it.tag), it.value)));
+        lines.extend(told_attributes(sealed).map(|it| format!("  {:<30} {}", keyword(it.tag), it.value)));
     }
     lines.join("\n")
 }

@@ -15,6 +15,7 @@ use pacsvault_model::{
 use serde_json::{Value, json};
 
 use crate::{
+    buckets,
     cluster::{Look, NodeView},
     text::{cause_word, failures, node_state, tier_means, time_text, volume_state},
 };
@@ -169,11 +170,17 @@ pub fn what_if(answer: &WhatIf, layout: &Layout) -> Value {
 /// One version of an object: key and promise, no attributes.
 pub fn instance(sealed: &SealedInstance) -> Value {
     let seal = &sealed.seal;
-    json!({
+    let mut value = json!({
         "key": sealed.key().to_string(), "version": sealed.version.0, "size_bytes": seal.size_bytes,
         "digest": sealed.digest().map(|digest| digest.to_string()), "media_type": seal.media_type, "degraded": sealed.degraded,
         "survives": failures(&sealed.survives), "time": time_text(sealed.time.0),
-    })
+    });
+    if seal.key.object().is_some() {
+        value["delete_marker"] = json!(buckets::is_marker(sealed));
+        value["retention"] = json!(sealed.terms.retention.as_ref().map(buckets::retention));
+        value["legal_hold"] = json!(sealed.terms.legal_hold());
+    }
+    value
 }
 
 /// Where the shards of a stripe are, by the catalog.

@@ -37,6 +37,7 @@ use pacsvault_ports::{
 };
 use pacsvault_runtime::wall_now;
 use pacsvault_security::Role;
+use pacsvault_view::buckets::is_marker;
 use serde_json::json;
 
 use super::{
@@ -226,9 +227,9 @@ impl Run<'_> {
         }
     }
 
-    /// What goes onto media of these records, each with its receipt.
+    /// What goes onto media of these records, each with its receipt. An object behind a delete marker is deleted, and does not.
     async fn items(&mut self, mut found: Vec<SealedInstance>, correction: &[Attribute]) -> Result<Vec<Item>, Fault> {
-        found.retain(|sealed| !is_disposable(&sealed.seal.media_type));
+        found.retain(|sealed| !is_disposable(&sealed.seal.media_type) && !is_marker(sealed));
         self.listed_at = found.iter().map(|sealed| sealed.index).fold(self.listed_at, LogIndex::max);
         let item = async |sealed: SealedInstance| {
             let (said, receipt) = self.client.receipt(&sealed).await?;
