@@ -174,8 +174,12 @@ impl Cluster {
         targets
     }
 
-    /// `target` did not serve a request: others are asked first for a while.
+    /// `target` did not serve a request: others are asked first for a while. A refusal that any node would give is an answer,
+    /// and no reason to leave one that may be the only way.
     pub fn note_unserved(&self, target: &Target, fault: &Fault) {
+        if matches!(fault.class, Class::Reject | Class::NotFound) {
+            return;
+        }
         let mut known = self.known();
         let known = &mut *known;
         for held in [&mut known.preferred, &mut known.leader] {
@@ -190,6 +194,7 @@ impl Cluster {
     fn note_answer(&self, request: &Request, target: Target, waiting: &[Target]) {
         let mut known = self.known();
         let now = self.env.now();
+        known.reached = Some(target.clone());
         if request.only_reads()
             && known.layout.is_some()
             && now >= known.far_until

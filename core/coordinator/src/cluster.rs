@@ -43,7 +43,9 @@ pub struct Known {
     /// Of each volume, as it told with a durable shard.
     pub epochs: BTreeMap<VolumeId, u64>,
     latencies: BTreeMap<NodeId, Vec<Duration>>,
-    /// Who answered last.
+    /// Who answered last, whatever failed since: a way into the cluster that is known to lead somewhere.
+    pub reached: Option<Target>,
+    /// Who answered a question last, until it fails to serve one. It is asked first.
     pub preferred: Option<Target>,
     /// Until then it is asked first though it is far: nearer ones had their turn.
     pub far_until: MonoTime,

@@ -485,9 +485,9 @@ impl Coordinator {
         self.cluster.ask(call).await
     }
 
-    /// Who answered a question of the catalog last.
+    /// Who answered a request to the catalog last. A fault of another request does not change that.
     pub fn answered_last(&self) -> Option<Target> {
-        self.cluster.known().preferred.clone()
+        self.cluster.known().reached.clone()
     }
 
     /// Nodes that shards did not reach lately.

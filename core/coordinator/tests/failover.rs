@@ -118,6 +118,32 @@ async fn a_lookup_waits_for_writes_to_its_own_key_and_for_no_others() {
 }
 
 #[tokio::test]
+async fn the_way_into_the_cluster_is_not_forgotten_when_another_request_fails() {
+    for (class, code) in [(Class::Reject, "PV-UNSUPPORTED"), (Class::Retry, "PV-NO-LEADER"), (Class::Bug, "PV-BUG")] {
+        let world = World::new(4, 2);
+        let coordinator = world.coordinator(patient_operations);
+        coordinator.layout().await.expect("is known");
+        let endpoint = coordinator.answered_last().expect("it told the layout");
+        coordinator.note_unserved(&endpoint, &Fault::new(class, code, "as scripted"));
+        assert_eq!(coordinator.answered_last(), Some(endpoint), "{code}");
+    }
+}
+
+#[tokio::test]
+async fn an_endpoint_that_refuses_one_request_is_asked_first_for_the_next() {
+    let world = World::new(4, 2);
+    let coordinator = world.coordinator(|options| {
+        patient_operations(options);
+        options.seeds[0].address = "4".to_owned();
+    });
+    put(&coordinator, 1).await.expect("is stored");
+    world.kept().script.push_back(Lie::Fault(Fault::new(Class::Reject, "PV-DENIED", "as scripted")));
+    coordinator.lookup(&key(1), None, at_least(0)).await.expect_err("is refused");
+    coordinator.lookup(&key(1), None, at_least(0)).await.expect("is found");
+    assert_eq!(world.kept().lookups.last().map(|(node, _)| *node), Some(4));
+}
+
+#[tokio::test]
 async fn where_nobody_leads_that_is_said_soon_and_nothing_is_in_doubt() {
     let world = World::new(4, 2);
     let coordinator = world.coordinator(patient_operations);
