@@ -37,6 +37,7 @@ const MARKS: &[&str] = &[
     "other encoding of what was acknowledged proven on the disks",
     "receipt checked on the disks",
     "rows of all replicas compared",
+    "version that need not live proven on the disks",
     "volume compared with what it held before a restart",
 ];
 

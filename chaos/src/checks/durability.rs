@@ -1,4 +1,4 @@
-//! Whether what the catalog says is durable is so: everything acknowledged keeps the contract of its profile.
+//! Whether what the catalog says is durable is so: everything stored keeps the contract of its profile.
 //!
 //! **Invariants.** Judged on what a power failure at this instant would leave on the disks; of the code under test only
 //! the catalog's words are believed.
@@ -11,7 +11,7 @@ use std::{
 
 use pacsvault_consensus::Replica;
 use pacsvault_model::{
-    catalog::{SealedInstance, query},
+    catalog::{self, SealedInstance, query},
     ids::{InstanceId, LogIndex, ProfileName, ShardIndex, StripeIndex, VersionNumber, VolumeId},
     layout::{Contract, Layout, NodeState, Profile, VolumeState, survival::covers},
     shard::ShardId,
@@ -20,11 +20,15 @@ use pacsvault_ports::peer::Freshness;
 
 use super::{
     disks::{Located, expected, persisted, sound, survives, survivors},
-    model::Live,
+    model::{Attempt, Live},
     orphans::{Orphan, orphans},
     work::Work,
 };
-use crate::{cluster::Cluster, scenario::study_of};
+use crate::{
+    cluster::Cluster,
+    keys::keyring,
+    scenario::{key_name, study_of},
+};
 
 /// Between two looks behind the catalog while faults go on.
 const LOOK_EVERY: Duration = Duration::from_millis(2_500);
@@ -111,8 +115,10 @@ pub async fn watch_promises(work: Arc<Work>) {
     }
 }
 
-/// Proves that everything acknowledged keeps the contract of its profile: by the catalog, and by the disks. Answers the
+/// Proves that everything stored keeps the contract of its profile: by the catalog, and by the disks. Answers the
 /// shards that nothing names; each is due to be swept.
+///
+/// What nobody was told of counts too: the next fault is drawn as if every stripe had all its shards.
 ///
 /// # Errors
 /// The first thing that is not so.
@@ -129,11 +135,20 @@ pub fn whole(work: &Work) -> Result<Vec<Orphan>, String> {
     if count > 0 {
         return Err(format!("{count} stripes are quarantined, such as {quarantined:?}"));
     }
+    if let Some(key) = replica.staged().keys().next() {
+        return Err(format!("a seal of {key} is staged"));
+    }
     let mut records = Vec::new();
     for live in work.model(|model| model.must_live()) {
         let (key, version) = (live.key, live.acked.version);
         let now =
             kept(replica.as_ref(), &live).ok_or_else(|| format!("version {version} of key {key} has no record"))?;
+        records.push((live, now));
+    }
+    let others = unpromised(work, replica.as_ref(), &records).map_err(|error| error.to_string())?;
+    let has_others = !others.is_empty();
+    records.extend(others);
+    for (_, now) in &records {
         let instance = now.seal.instance;
         for (stripe, index) in now.seal.stripes.iter().zip(0_u32..) {
             let name = format!("stripe {instance}/{index} on {:?}", stripe.placement);
@@ -144,10 +159,38 @@ pub fn whole(work: &Work) -> Result<Vec<Orphan>, String> {
                 return Err(format!("{name} counts on volume {volume}, which does not count"));
             }
         }
-        records.push((live, now));
     }
     prove(work, &records)?;
+    if has_others {
+        cluster.sim.hit("version that need not live proven on the disks");
+    }
     orphans(cluster, replica.as_ref(), &layout)
+}
+
+/// What clients wrote and the catalog keeps besides the `promised`: writes that were never acknowledged, and versions that a
+/// delete may have taken and did not. Each record stands for its own receipt.
+fn unpromised(
+    work: &Work,
+    replica: &dyn Replica,
+    promised: &[(Live, SealedInstance)],
+) -> Result<Vec<(Live, SealedInstance)>, catalog::Error> {
+    let view = replica.view();
+    let mut seen: BTreeSet<InstanceId> = promised.iter().map(|(_, record)| record.seal.instance).collect();
+    let mut records = Vec::new();
+    for group in query::groups(view.as_ref())? {
+        for (instance, _) in query::group_stripes(view.as_ref(), group.placement, None, usize::MAX)? {
+            if seen.insert(instance) {
+                records.extend(query::by_instance(view.as_ref(), instance)?.filter(|record| record.deleted.is_none()));
+            }
+        }
+    }
+    let written = |record: SealedInstance| {
+        let digest = keyring().details(&record.seal).expect("it opens with its key").digest;
+        let is_its = |attempt: &&Attempt| attempt.digest == digest && key_name(attempt.key) == record.seal.key;
+        let Attempt { key, content, .. } = work.model(|model| model.attempts().iter().find(is_its).cloned())?;
+        Some((Live { key, acked: record.clone(), content }, record))
+    };
+    Ok(records.into_iter().filter_map(written).collect())
 }
 
 fn prove(work: &Work, records: &[(Live, SealedInstance)]) -> Result<(), String> {
