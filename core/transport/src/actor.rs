@@ -4,7 +4,12 @@
 
 use form_urlencoded::{byte_serialize, parse};
 use http::{HeaderMap, HeaderValue, header::AUTHORIZATION};
-use pacsvault_ports::trail::Actor;
+use pacsvault_ports::{
+    peer::{Class, Fault},
+    trail::Actor,
+};
+
+use crate::fault::DENIED;
 
 const PRINCIPAL: &str = "pacsvault-principal";
 const DOOR: &str = "pacsvault-for";
@@ -28,16 +33,23 @@ pub fn write(actor: &Actor, headers: &mut HeaderMap) {
 }
 
 /// What the headers of a request say.
-pub fn read(headers: &HeaderMap) -> Actor {
+///
+/// # Errors
+/// `PV-DENIED` for a principal that this release does not know. Without it, the request would count as its sender's own.
+pub fn read(headers: &HeaderMap) -> Result<Actor, Fault> {
     let text = |name: &str| {
         let decoded = headers.get(name).and_then(|value| parse(value.as_bytes()).next());
         decoded.map(|(text, _)| text.into_owned()).unwrap_or_default()
     };
-    Actor {
-        principal: headers.get(PRINCIPAL).and_then(|_| text(PRINCIPAL).parse().ok()),
+    let unknown = |error| {
+        let text = format!("this node cannot tell whom the request is made for, and may need an upgrade: {error}");
+        Fault::new(Class::Reject, DENIED, text)
+    };
+    Ok(Actor {
+        principal: headers.get(PRINCIPAL).map(|_| text(PRINCIPAL).parse()).transpose().map_err(unknown)?,
         door: text(DOOR),
         purpose: text(PURPOSE),
         recipient: text(RECIPIENT),
         token: text(AUTHORIZATION.as_str()).split_whitespace().last().unwrap_or_default().to_owned(),
-    }
+    })
 }

@@ -56,6 +56,8 @@ pub struct Call {
     /// Consensus and signs of life: many, small, and repeated for ever.
     is_chatter: bool,
     trail: Trail,
+    /// Why it is not known whom it is made for.
+    unknown_actor: Option<Fault>,
     /// The id, when its caller named none.
     given: Option<RequestId>,
     sent_bytes: u64,
@@ -71,13 +73,33 @@ impl Call {
         let given = (named.is_none() && !is_chatter).then(|| RequestId::new(rand::random()));
         let operation = operation(path, method);
         let trail = named.or_else(|| given.clone()).map_or_else(Trail::default, |id| Trail::of(id, operation));
-        let mut actor = if is_chatter { Actor::default() } else { crate::actor::read(headers) };
+        let actor = if is_chatter { Ok(Actor::default()) } else { crate::actor::read(headers) };
+        let unknown_actor = actor.as_ref().err().cloned();
+        let mut actor = actor.unwrap_or_default();
         if method.is_none() {
             // This node's coordinator asks in the caller's name.
             actor.principal = peer.principal();
         }
         let trail = trail.acting(Some(actor).filter(|actor| *actor != Actor::default()));
-        Self { operation, peer, began: Instant::now(), is_chatter, trail, given, sent_bytes: 0, over: false }
+        Self {
+            operation,
+            peer,
+            began: Instant::now(),
+            is_chatter,
+            trail,
+            unknown_actor,
+            given,
+            sent_bytes: 0,
+            over: false,
+        }
+    }
+
+    /// Whether it may be looked at.
+    ///
+    /// # Errors
+    /// It is not known whom it is made for.
+    pub fn admit(&self) -> Result<(), Fault> {
+        self.unknown_actor.clone().map_or(Ok(()), Err)
     }
 
     /// What is done for it.

@@ -197,18 +197,21 @@ pub async fn answer(
 ) -> Response<Sending> {
     let call = Call::begin(request.uri().path(), request.headers(), peer.clone());
     let request = request.map(|body| call.received(body));
-    let response = call.trail().follow(decide(&shared, &peer, unread, request)).await;
+    let response = call.trail().follow(decide(&shared, &peer, call.admit(), unread, request)).await;
     call.reply(response)
 }
 
 async fn decide(
     shared: &Shared,
     peer: &Identity,
+    admitted: Result<(), Fault>,
     unread: Arc<Notify>,
     request: HttpRequest<Received>,
 ) -> Response<Answer> {
     let path = request.uri().path();
-    let answered = if let Some(method) = Method::from_path(path) {
+    let answered = if let Err(fault) = admitted {
+        Err(fault.into())
+    } else if let Some(method) = Method::from_path(path) {
         unary(shared, peer, method, unread, request).await
     } else if let Some(method) = path.strip_prefix(ARCHIVE) {
         match roles::check(peer, if ARCHIVE_READS.contains(&method) { Kind::ReadArchive } else { Kind::Archive }) {

@@ -6,6 +6,7 @@ mod support;
 use std::sync::Arc;
 
 use pacsvault_ports::peer::{Class, Peer, Request, Target};
+use pacsvault_proto::v1::{self, admin_client::AdminClient};
 use pacsvault_security::{Credentials, Role, tls};
 use pacsvault_transport::{ServerTls, TonicPeer, server};
 use rustls::{
@@ -198,4 +199,25 @@ async fn a_new_authority_is_taken_over_while_connections_are_open_and_ends_those
     until("the connection of the one left behind ends", || server.counters.counts().broken == 1).await;
     assert!(asks(&left).await.is_err());
     assert!(asks(&moved).await.is_ok());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn what_a_node_passes_on_for_an_unknown_principal_is_refused_and_not_taken_as_its_own() {
+    let pki = Pki::new();
+    let echo = Arc::new(Echo::default());
+    let server = Running::start(&pki, "node-1", echo.clone(), None).await;
+    let node = pki.peer(Role::Node, "node-2");
+    let (channel, origin) = node.channel(&server.target).expect("a channel");
+    let mut admin = AdminClient::with_origin(channel, origin);
+    let passed_on = |principal: &str| {
+        let mut request = tonic::Request::new(v1::HealthRequest {});
+        request.metadata_mut().insert("pacsvault-principal", principal.parse().expect("fits a header"));
+        request
+    };
+    for principal in ["courier%2Fnightly", "backup%2FNo+Name", "backup", ""] {
+        let refused = admin.health(passed_on(principal)).await.expect_err(principal);
+        assert_eq!(refused.code(), tonic::Code::PermissionDenied, "{principal}");
+    }
+    assert!(echo.requests.lock().expect("no panic").is_empty(), "none has reached the service");
+    admin.health(passed_on("backup%2Fnightly")).await.expect("is known");
 }
