@@ -12,7 +12,14 @@ use std::{
 };
 
 use anyhow::Context;
+use pacsvault_client::Source;
+use pacsvault_coordinator::PutHeader;
 use pacsvault_harness::output;
+use pacsvault_model::{
+    catalog::govern::bucket::{Kind, parts_prefix},
+    documents::{DELETE_MARKER, SCRATCH},
+    wire::v1,
+};
 use pacsvault_testkit::{Bed, disk::rot, refusal::says};
 use serde_json::Value;
 
@@ -215,7 +222,77 @@ fn every_file_stands_alone_and_none_takes_the_place_of_another() -> anyhow::Resu
     bad_files_among_good_ones(&scene).context("mixed files")?;
     documents_with_troublesome_names(&scene).context("documents")?;
     one_uid_for_many(&scene).context("one UID")?;
-    cases_of_public_reports(&scene).context("cases")
+    cases_of_public_reports(&scene).context("cases")?;
+    a_bucket_with_markers_and_locks(&scene).context("bucket")?;
+    key_pairs(&scene).context("key pairs")
+}
+
+/// What S3 leaves in a bucket is told as what it is, and only content becomes files.
+fn a_bucket_with_markers_and_locks(scene: &Scene) -> anyhow::Result<()> {
+    let (client, cluster, bucket) = (scene.bed.client(false)?, &scene.bed.cluster, "main/@locked".parse()?);
+    let upload = v1::UploadRecord { name: "large".into(), id: "0".repeat(32), ..v1::UploadRecord::default() };
+    let part = parts_prefix(&upload.id) + "00001";
+    let held = v1::Terms { legal_hold: Some(true), ..v1::Terms::default() };
+    scene.bed.runtime.block_on(async {
+        let lock = Kind::Lock(v1::ObjectLock { compliance: true, days: 30, years: 0 });
+        for change in [Kind::Create(true), lock, Kind::BeginUpload(upload.clone())] {
+            client.change_bucket(&bucket, change).await?;
+        }
+        for (name, media_type, content, terms, upload) in [
+            ("kept", "text/plain", "kept", Some(held), None),
+            ("gone", "text/plain", "gone", None, None),
+            ("gone", DELETE_MARKER, "", None, None),
+            (&part, SCRATCH, "part", None, Some(upload)),
+        ] {
+            let mut header = PutHeader::new(format!("main/@locked/{name}").parse()?, media_type);
+            header.bucket = Some(v1::PutOptions { terms, upload, ..v1::PutOptions::default() });
+            client.put(header, &Source::Bytes(content.into()), &|_| {}).await?;
+        }
+        anyhow::Ok(())
+    })?;
+    let words = |line: &str| output(cluster.client().current_dir(&scene.dir).args(line.split(' ')));
+    says(&words("bucket list")?, &["locked", "enabled", "compliance, 30 days"])?;
+    says(&words("ls @locked")?, &["delete marker", "part of an upload"])?;
+    says(&words("head @locked/gone --versions")?, &["delete marker", "compliance until"])?;
+    says(&words("head @locked/kept")?, &["compliance until", "legal hold"])?;
+    says(&scene.failure(cluster.client(), &["get", "@locked/gone", "--out", "-"])?.1, &["delete marker", "--version"])?;
+    for (line, folder, wanted) in
+        [("get @locked --out now", "now", "kept"), ("get @locked --all-versions --out ever", "ever", "gone.v1 kept")]
+    {
+        words(line)?;
+        let files = BTreeSet::from_iter(walk(&scene.dir.join(folder))?);
+        let wanted = BTreeSet::from_iter(wanted.split(' ').map(|name| scene.dir.join(folder).join(name)));
+        anyhow::ensure!(files == wanted, "{line}: {files:?}");
+    }
+    Ok(())
+}
+
+fn key_pairs(scene: &Scene) -> anyhow::Result<()> {
+    let cluster = &scene.bed.cluster;
+    let run = |line: &str| output(cluster.admin().args(line.split(' ')));
+    let made: Value = serde_json::from_str(&run("key-pair create pacs --bucket pacs-* --studies --json")?)?;
+    let secret = text(&made, "secret_access_key")?;
+    says(&run("key-pair create other")?, &["export AWS_ACCESS_KEY_ID=", "export AWS_SECRET_ACCESS_KEY="])?;
+    run("key-pair grant pacs --bucket reports --role writer,reader,curator")?;
+    says(&run("key-pair grant pacs --bucket reports --role curator --undo")?, &["reports  reader, writer\n"])?;
+    for (line, words) in [
+        ("key-pair create pacs", "already"),
+        ("key-pair create third --bucket Wrong", "a-z"),
+        ("key-pair grant pacs --bucket studies --role writer", "only be read"),
+        ("key-pair grant pacs --bucket pacs-1 --role writer --undo", "'pacs-*' would still give"),
+        ("access grant s3/pacs reader", "key-pair grant"),
+    ] {
+        says(&scene.failure(cluster.admin(), &Vec::from_iter(line.split(' ')))?.1, &[words])?;
+    }
+    for line in ["key-pair list", "access list --json", "policy show", "audit show --json"] {
+        let told = run(line)?;
+        anyhow::ensure!(told.contains(text(&made, "access_key_id")?) && !told.contains(secret), "{line}: {told}");
+    }
+    let client = scene.bed.client(true)?;
+    let seen = scene.bed.runtime.block_on(client.overview())?.policy.context("a policy")?;
+    anyhow::ensure!(seen.key_pairs.is_empty(), "a curator is told of key pairs");
+    run("key-pair revoke pacs")?;
+    says(&scene.failure(cluster.admin(), &["key-pair", "revoke", "pacs"])?.1, &["no key pair pacs"])
 }
 
 /// Files that ended or misled other systems, in one folder: all that holds an image comes back byte for byte.
