@@ -103,6 +103,8 @@ fn look(browser: &mut Browser, cluster: &mut Cluster, pictures: Option<&Path>) -
     browser.fits("study")?;
     browser.picture(pictures, "study", false)?;
 
+    buckets(browser, cluster)?;
+
     browser.open("/")?;
     cluster.kill(|node| node.site == "b")?;
     browser.until("Site b is away as a whole")?;
@@ -112,6 +114,20 @@ fn look(browser: &mut Browser, cluster: &mut Cluster, pictures: Option<&Path>) -
     browser.open("/#/events")?;
     browser.until("is down: what it holds does not count")?;
     browser.fits("events")
+}
+
+/// Buckets are shown to every reader; key pairs only with a role that may read the policy, and without their secrets.
+fn buckets(browser: &mut Browser, cluster: &Cluster) -> anyhow::Result<()> {
+    let create = ["key-pair", "create", "pacs", "--bucket", "images", "--studies", "--json"];
+    let made: Value = serde_json::from_str(&tools::output(cluster.admin().args(create))?)?;
+    tools::output(cluster.client().args(["put", "--bucket", "images"]).arg(cluster.dir.join("client.toml")))?;
+    browser.open("/#/buckets")?;
+    browser.until("They are shown to the cluster's operators")?;
+    tools::output(cluster.admin().args(["access", "grant", "console/local", "auditor", "--all-tenants"]))?;
+    browser.click("button.main")?;
+    browser.until(made["access_key_id"].as_str().context("an ID")?)?;
+    browser.until("Object Lock")?;
+    browser.fits("buckets")
 }
 
 /// Somebody looks for a patient at a gateway, and through the images, while the site is still away.

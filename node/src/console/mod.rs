@@ -1,4 +1,4 @@
-//! The console: what `pacsvault status`, `what-if`, `head` and `receipt` tell, in a browser, read-only.
+//! The console: what `pacsvault status`, `what-if`, `head`, `receipt` and `bucket list` tell, in a browser, read-only.
 //!
 //! **Invariants.** Nothing but the fixed texts of this program is given to whom [`Gate`] does not admit. No attribute of a
 //! patient is shown, and no name of a document, for people choose those. A study is found by its whole UID only. Pages load nothing from
@@ -6,6 +6,7 @@
 //!
 //! Left to others: what is true (`service`, `repair`), how it is told as JSON (`pacsvault-view`).
 
+mod buckets;
 pub mod events;
 mod study;
 
@@ -71,6 +72,7 @@ const ASSETS: &[(&str, &str, &str)] = &[
     ("way-back.js", "text/javascript; charset=utf-8", include_str!("assets/way-back.js")),
     ("what-if.js", "text/javascript; charset=utf-8", include_str!("assets/what-if.js")),
     ("study.js", "text/javascript; charset=utf-8", include_str!("assets/study.js")),
+    ("buckets.js", "text/javascript; charset=utf-8", include_str!("assets/buckets.js")),
     ("icon.svg", "image/svg+xml", include_str!("assets/icon.svg")),
 ];
 const PAGE: &str = include_str!("assets/index.html");
@@ -119,6 +121,7 @@ impl Console {
             )
             .route("/api/what-if", get(what_if))
             .route("/api/study", get(study::list))
+            .route("/api/buckets", get(buckets::list))
             .route("/api/object", get(study::object))
             .route("/api/receipt", get(study::receipt))
             .route_layer(from_fn_with_state(self.clone(), guard));

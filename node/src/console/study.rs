@@ -33,11 +33,11 @@ fn usage(text: impl Into<String>) -> Fault {
     Fault::new(Class::Reject, "PV-USAGE", text)
 }
 
-fn given(query: Option<&str>) -> Given<'_> {
+pub(super) fn given(query: Option<&str>) -> Given<'_> {
     form_urlencoded::parse(query.unwrap_or_default().as_bytes()).collect()
 }
 
-fn named<T: std::str::FromStr>(given: &Given<'_>, name: &str) -> Result<T, Fault>
+pub(super) fn named<T: std::str::FromStr>(given: &Given<'_>, name: &str) -> Result<T, Fault>
 where
     T::Err: std::fmt::Display,
 {

@@ -1,5 +1,6 @@
 // Which page is shown follows from the address; each is fetched anew every few seconds while somebody looks.
 
+import { buckets } from "./buckets.js";
 import { h, patch } from "./dom.js";
 import { eventPage, overview } from "./overview.js";
 import { asked, study } from "./study.js";
@@ -32,6 +33,7 @@ const PAGES = {
   "/": { title: "Overview", every: 3, load: () => [status(), get("/api/events")], show: overview },
   "/events": { title: "Events", every: 3, load: () => [get("/api/events"), status()], show: eventPage },
   "/what-if": { title: "What if", every: 10, load: (query) => [status(), String(query) && get(`/api/what-if?${query}`)], show: whatIf },
+  "/buckets": { title: "Buckets", every: 0, load: (query) => [get(`/api/buckets?${asked(query)}`), status()], show: buckets },
   "/study": {
     title: "Study",
     every: 0,

@@ -1,0 +1,57 @@
+//! The buckets of a tenant, and the key pairs that reach them over S3.
+//!
+//! **Invariants.** No name of an object is told, for people choose those. Key pairs are told only to whom the policy is shown.
+
+use std::sync::Arc;
+
+use axum::{
+    extract::{RawQuery, State},
+    response::Response,
+};
+use pacsvault_model::{
+    ids::{LogIndex, Tenant},
+    limits::LIST_ROWS_MAX,
+    policy::ALL,
+    wire::v1,
+};
+use pacsvault_ports::peer::{Fault, Freshness, List, Scope};
+use pacsvault_view::buckets as told;
+use serde_json::{Value, json};
+
+use super::{
+    Console, found,
+    study::{given, named},
+};
+
+/// `tenant=…`: its first buckets by name, and its key pairs.
+pub(super) async fn list(State(console): State<Arc<Console>>, RawQuery(query): RawQuery) -> Response {
+    let ask = async {
+        let tenant: Tenant = named(&given(query.as_deref()), "tenant")?;
+        let asked = v1::ListBucketsRequest { tenant: tenant.to_string(), ..v1::ListBucketsRequest::default() };
+        let (page_token, freshness) = (Vec::new(), Freshness::AtLeast(LogIndex(0)));
+        let sums =
+            List { tenant: tenant.clone(), scope: Scope::Buckets, page_token, rows_max: LIST_ROWS_MAX, freshness };
+        let (sums, page) = (console.ask(sums).await?, console.ask(Box::new(asked)).await?);
+        Ok(json!({
+            "buckets": told::buckets(&page.buckets, &sums.collections), "more": !page.next.is_empty(),
+            "key_pairs": key_pairs(&console, &tenant).await?,
+        }))
+    };
+    found(ask.await)
+}
+
+/// `None` for who may not see them. Their roles are looked at first: a refusal would be entered in the audit log.
+async fn key_pairs(console: &Console, tenant: &Tenant) -> Result<Option<Vec<Value>>, Fault> {
+    let shows_policy = |grant: &v1::Grant| {
+        grant.tenant == ALL && grant.roles.iter().any(|role| role == "operator" || role == "auditor")
+    };
+    if !console.ask(Box::<v1::AccessRequest>::default()).await?.grants.iter().any(shows_policy) {
+        return Ok(None);
+    }
+    let policy = match console.ask(Box::new(v1::OverviewRequest { tenant: tenant.to_string(), whole: true })).await {
+        Err(fault) if fault.is_denial() => return Ok(None),
+        overview => overview?.policy.unwrap_or_default(),
+    };
+    let own = policy.key_pairs.iter().filter(|pair| pair.tenant == tenant.as_str());
+    Ok(Some(own.map(|pair| told::key_pair(pair, &policy)).collect()))
+}
