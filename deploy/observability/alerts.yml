@@ -63,6 +63,21 @@ groups:
           action: Look up the code of the failures, and what its page says.
           runbook_url: docs/runbooks/requests-fail.md
 
+      - alert: PacsvaultS3RequestsFail
+        expr: |
+          sum by (job, operation) (rate(pacsvault_gateway_s3_requests_total{status=~"5..", status!="501"}[10m]))
+            / sum by (job, operation) (rate(pacsvault_gateway_s3_requests_total[10m]))
+            > 0.1
+            and sum by (job, operation) (increase(pacsvault_gateway_s3_requests_total{status=~"5..", status!="501"}[10m])) > 5
+            unless on (job) max by (job) (pacsvault_raft_has_leader) == 0
+        for: 10m
+        labels:
+          severity: page
+        annotations:
+          summary: "{{ $labels.job }}: {{ $value | humanizePercentage }} of {{ $labels.operation }} over S3 fail, through no fault of the clients."
+          action: Look at the status of the vault, then at the log of the gateways.
+          runbook_url: docs/runbooks/s3-fails.md
+
       - alert: PacsvaultFull
         expr: max by (job) (pacsvault_warning{code="PV-NO-VOLUMES"}) == 1
         for: 5m
@@ -213,6 +228,17 @@ groups:
           summary: "{{ $labels.job }}: the trash of tenant {{ $labels.tenant }} is at {{ $value | humanizePercentage }} of its bound."
           action: Read in the audit log who deleted.
           runbook_url: docs/runbooks/backup-late.md
+
+      # Rules are carried out once an hour: a single failure is over before this fires.
+      - alert: PacsvaultS3LifecycleFails
+        expr: sum by (job) (increase(pacsvault_gateway_s3_lifecycle_failures_total[2h])) > 0
+        for: 4h
+        labels:
+          severity: ticket
+        annotations:
+          summary: "{{ $labels.job }}: lifecycle rules of buckets keep failing. What should expire stays."
+          action: Read the cause in the log of the gateways.
+          runbook_url: docs/runbooks/s3-fails.md
 
       - alert: PacsvaultFaultsInjected
         expr: pacsvault_faults_injected == 1

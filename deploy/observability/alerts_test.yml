@@ -231,3 +231,32 @@ tests:
         eval_time: 1450m
         exp_samples:
           - {labels: 'ALERTS{alertname="PacsvaultNeverBackedUp",alertstate="firing",severity="ticket",job="v"}', value: 1}
+
+  - name: faults of the server over S3 page; what is asked wrongly, is not supported, or fails rarely does not
+    interval: 1m
+    input_series:
+      - {series: 'pacsvault_node_info{job="v",node="a1"}', values: 1x30}
+      - {series: 'pacsvault_gateway_s3_requests_total{job="v",operation="PutObject",status="200"}', values: 0+40x30}
+      - {series: 'pacsvault_gateway_s3_requests_total{job="v",operation="PutObject",status="503"}', values: 0+10x30}
+      - {series: 'pacsvault_gateway_s3_requests_total{job="v",operation="HeadObject",status="404"}', values: 0+90x30}
+      - {series: 'pacsvault_gateway_s3_requests_total{job="v",operation="PutBucketPolicy",status="501"}', values: 0+10x30}
+      - {series: 'pacsvault_gateway_s3_requests_total{job="v",operation="GetObject",status="200"}', values: 0+90x30}
+      - {series: 'pacsvault_gateway_s3_requests_total{job="v",operation="GetObject",status="500"}', values: 0+1x30}
+    promql_expr_test:
+      - expr: ALERTS
+        eval_time: 25m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="PacsvaultS3RequestsFail",alertstate="firing",severity="page",job="v",operation="PutObject"}', value: 1}
+
+  - name: lifecycle rules that fail every hour are told, and one failure is not
+    interval: 1m
+    input_series:
+      - {series: 'pacsvault_node_info{job="v",node="a1"}', values: 1x320}
+      - {series: 'pacsvault_gateway_s3_lifecycle_failures_total{job="v"}', values: 0x9 1x59 2x59 3x59 4x59 5x70}
+      - {series: 'pacsvault_gateway_s3_lifecycle_failures_total{job="once"}', values: 0x9 1x310}
+    promql_expr_test:
+      - {expr: 'ALERTS{alertstate="firing"}', eval_time: 100m, exp_samples: []}
+      - expr: ALERTS
+        eval_time: 300m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="PacsvaultS3LifecycleFails",alertstate="firing",severity="ticket",job="v"}', value: 1}

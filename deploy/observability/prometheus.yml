@@ -1,4 +1,4 @@
-# How Prometheus finds nodes on plain hosts: `ops_listen` of each. One job per cluster. In Kubernetes: prometheus-kubernetes.yml.
+# How Prometheus finds nodes and gateways on plain hosts: `ops_listen` of each. One job per cluster. In Kubernetes: prometheus-kubernetes.yml.
 global:
   scrape_interval: 15s
   evaluation_interval: 15s
@@ -11,3 +11,4 @@ scrape_configs:
     honor_labels: true
     static_configs:
       - targets: [a1.example.org:9400, b1.example.org:9400, c1.example.org:9400]
+      - targets: [gateway1.example.org:9400]

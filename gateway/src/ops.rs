@@ -1,53 +1,49 @@
 //! Health and metrics over plain HTTP, for whoever watches the gateway.
 
-use std::sync::Arc;
+mod table;
+
+use std::{sync::Arc, time::Duration};
 
 use axum::{Router, extract::State, http::StatusCode, routing::get};
-use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
+use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 use tokio::net::TcpListener;
 
 use crate::gateway::Gateway;
 
-/// What is counted for each peer, with its meaning.
-const OF_PEERS: [(&str, &str); 5] = [
-    ("pacsvault_gateway_stored_total", "Images that were stored."),
-    ("pacsvault_gateway_stored_bytes_total", "Their bytes."),
-    ("pacsvault_gateway_refused_images_total", "Images that were not stored; the log says why."),
-    ("pacsvault_gateway_flawed_images_total", "Images stored as they came though something is wrong with them."),
-    ("pacsvault_gateway_sent_total", "Images that were sent, or tried to be, by who asked for it."),
-];
-/// What is measured of all, with its meaning.
-const METRICS: [(&str, &str); 5] = [
-    ("pacsvault_gateway_associations", "Associations that are open."),
-    ("pacsvault_gateway_refused_associations_total", "Associations that were refused."),
-    ("pacsvault_gateway_changed_instances_total", "Images that came again with other content under the same UID."),
-    ("pacsvault_gateway_mixed_studies_total", "Studies in which images of two patients were found."),
-    ("pacsvault_gateway_late_reports_total", "Reports of storage commitment that were not taken at once."),
-];
-const STORE_SECONDS: &str = "pacsvault_gateway_store_seconds";
+/// Upper bounds of the buckets of all durations, in seconds.
+const BUCKETS: [f64; 12] = [0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0, 10.0, 60.0];
+/// How often single durations are put into their buckets. Until then each takes eight bytes, also when nobody ever asks.
+const UPKEEP_EVERY: Duration = Duration::from_secs(5);
 
-/// Begins to measure.
+/// Begins to measure. Must be called inside a tokio runtime.
 ///
 /// # Errors
 /// Something measures already.
 pub fn install() -> anyhow::Result<PrometheusHandle> {
-    let buckets = [0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0, 10.0, 60.0];
-    let builder = PrometheusBuilder::new().set_buckets_for_metric(Matcher::Full(STORE_SECONDS.to_owned()), &buckets)?;
-    let handle = builder.install_recorder()?;
-    for (name, meaning) in OF_PEERS {
-        metrics::describe_counter!(name, meaning);
-        metrics::counter!(name, "peer" => "other").increment(0);
-    }
-    for (name, meaning) in METRICS {
+    let handle = PrometheusBuilder::new().set_buckets(&BUCKETS)?.install_recorder()?;
+    for &(name, labels, meaning) in table::METRICS {
         if name.ends_with("_total") {
             metrics::describe_counter!(name, meaning);
-            metrics::counter!(name).increment(0);
+            // From 0 on: a first failure must show as an increase.
+            match labels {
+                [] => metrics::counter!(name).increment(0),
+                ["peer"] => metrics::counter!(name, "peer" => "other").increment(0),
+                _ => {}
+            }
+        } else if name.ends_with("_seconds") {
+            metrics::describe_histogram!(name, meaning);
         } else {
             metrics::describe_gauge!(name, meaning);
             metrics::gauge!(name).set(0.0);
         }
     }
-    metrics::describe_histogram!(STORE_SECONDS, "From the first byte of an image to its receipt.");
+    let kept = handle.clone();
+    tokio::spawn(async move {
+        loop {
+            tokio::time::sleep(UPKEEP_EVERY).await;
+            kept.run_upkeep();
+        }
+    });
     Ok(handle)
 }
 

@@ -42,7 +42,7 @@ struct Dashboard {
 }
 
 fn dashboards() -> Vec<Dashboard> {
-    vec![overview(), site(), repair(), catalog(), backups()]
+    vec![overview(), site(), repair(), catalog(), backups(), gateways()]
 }
 
 fn overview() -> Dashboard {
@@ -367,6 +367,72 @@ fn backups() -> Dashboard {
     ];
     let rows = vec![("Now", now), ("Runs", runs), ("Window and media", kept)];
     Dashboard { name: "backups", title: "Backups", of_site: false, rows }
+}
+
+fn gateways() -> Dashboard {
+    let dicom: Vec<Panel> = vec![
+        (
+            "Images",
+            PER_S,
+            Lines,
+            &[
+                ("{{peer}} stored", "sum by (peer) (rate(pacsvault_gateway_stored_total{$in}[$__rate_interval]))"),
+                (
+                    "{{peer}} refused",
+                    "sum by (peer) (rate(pacsvault_gateway_refused_images_total{$in}[$__rate_interval])) > 0",
+                ),
+            ],
+        ),
+        ("Open associations", COUNT, Stack, &[("{{instance}}", "pacsvault_gateway_associations{$in}")]),
+    ];
+    let requests: Vec<Panel> = vec![
+        (
+            "Requests",
+            PER_S,
+            Lines,
+            &[(
+                "{{operation}}",
+                "sum by (operation) (rate(pacsvault_gateway_s3_requests_total{$in}[$__rate_interval]))",
+            )],
+        ),
+        (
+            "Refusals and failures, by status",
+            PER_S,
+            Lines,
+            &[(
+                "{{operation}} {{status}}",
+                r#"sum by (operation, status) (rate(pacsvault_gateway_s3_requests_total{$in,status=~"[45]..",status!="404"}[$__rate_interval])) > 0"#,
+            )],
+        ),
+        (
+            "Duration, 99 of 100 requests",
+            SECONDS,
+            Lines,
+            &[(
+                "{{operation}}",
+                "histogram_quantile(0.99, sum by (operation, le) (rate(pacsvault_gateway_s3_request_seconds_bucket{$in}[$__rate_interval])))",
+            )],
+        ),
+    ];
+    let content: Vec<Panel> = vec![
+        (
+            "Bytes from and to clients",
+            BYTES_PER_S,
+            Lines,
+            &[("{{direction}}", "sum by (direction) (rate(pacsvault_gateway_s3_bytes_total{$in}[$__rate_interval]))")],
+        ),
+        (
+            "Lifecycle rules within a day",
+            COUNT,
+            Lines,
+            &[
+                ("expired", "sum(increase(pacsvault_gateway_s3_expired_total{$in}[1d]))"),
+                ("failures", "sum(increase(pacsvault_gateway_s3_lifecycle_failures_total{$in}[1d]))"),
+            ],
+        ),
+    ];
+    let rows = vec![("DICOM", dicom), ("S3: requests", requests), ("S3: content", content)];
+    Dashboard { name: "gateways", title: "Gateways", of_site: false, rows }
 }
 
 /// File names and contents.

@@ -15,10 +15,14 @@ use anyhow::bail;
 
 use crate::{dashboards, tools};
 
+#[path = "../../gateway/src/ops/table.rs"]
+mod gateway;
 #[path = "../../node/src/telemetry/table.rs"]
 mod table;
 
 const DIR: &str = "deploy/observability";
+const GATEWAYS: &str = "What `pacsvault-gateway` tells at its `ops_listen`, without `site` and `node`. `peer` is the AE title of a listed \
+    peer, and `other` of everybody else. No bucket, object or key pair is named.";
 
 /// The files that are not written by hand.
 fn generated() -> anyhow::Result<Vec<(PathBuf, String)>> {
@@ -34,21 +38,34 @@ pub fn write() -> anyhow::Result<()> {
 }
 
 fn page() -> anyhow::Result<String> {
-    let mut page = "<!-- Written by `cargo xtask fix` from node/src/telemetry/table.rs. -->\n# Metrics\n\n\
+    let mut page = "<!-- Written by `cargo xtask fix` from node/src/telemetry/table.rs and gateway/src/ops/table.rs. -->\n# Metrics\n\n\
         What a node tells under `/metrics` of its operations port. All have the labels `site` and `node`, which say who tells it. \
+        [Gateways](#gateways) tell others. \
         Counters count since the process started; histograms (`_bucket`, `_sum`, `_count`) are of seconds. Nothing of a patient is in \
         them. Alerts, dashboards and how to scrape: [deploy/observability](../deploy/observability/README.md).\n"
         .to_owned();
-    for section in table::SECTIONS {
-        let table::Section { title, note, metrics } = section;
+    let of_gateways = Vec::from_iter(of_gateways());
+    let sections = table::SECTIONS.iter().map(|section| (section.title, section.note, section.metrics));
+    for (title, note, metrics) in sections.chain([("Gateways", GATEWAYS, &of_gateways[..])]) {
         let note = if note.is_empty() { String::new() } else { format!("{note}\n\n") };
         write!(page, "\n## {title}\n\n{note}| metric | type | labels | meaning |\n|---|---|---|---|\n")?;
-        for table::Metric { name, kind, labels, help } in *metrics {
+        for table::Metric { name, kind, labels, help } in metrics {
             let labels = labels.iter().map(|label| format!("`{label}`")).collect::<Vec<_>>().join(", ");
             writeln!(page, "| `{name}` | {} | {labels} | {help} |", kind.as_str())?;
         }
     }
     Ok(page)
+}
+
+fn of_gateways() -> impl Iterator<Item = table::Metric> {
+    gateway::METRICS.iter().map(|&(name, labels, help)| {
+        let kind = match name.rsplit('_').next() {
+            Some("total") => table::Kind::Counter,
+            Some("seconds") => table::Kind::Histogram,
+            _ => table::Kind::Gauge,
+        };
+        table::Metric { name, kind, labels, help }
+    })
 }
 
 /// All checks. Writes nothing.
@@ -65,7 +82,10 @@ pub fn check() -> anyhow::Result<()> {
         .map(|(file, name)| format!("{file}: {name}"))
         .collect();
     if !unknown.is_empty() {
-        bail!("no node tells these metrics (node/src/telemetry/table.rs):\n  {}", unknown.join("\n  "));
+        bail!(
+            "nobody tells these metrics (node/src/telemetry/table.rs, gateway/src/ops/table.rs):\n  {}",
+            unknown.join("\n  ")
+        );
     }
     let count = pages_and_tests(&alerts, &fs::read_to_string(dir.join("alerts_test.yml"))?)?;
     println!(
@@ -81,7 +101,8 @@ fn named(text: &str) -> BTreeSet<&str> {
 }
 
 fn is_told(name: &str) -> bool {
-    table::SECTIONS.iter().flat_map(|section| section.metrics).any(|metric| match metric.kind {
+    let of_gateways = Vec::from_iter(of_gateways());
+    table::SECTIONS.iter().flat_map(|section| section.metrics).chain(&of_gateways).any(|metric| match metric.kind {
         table::Kind::Histogram => {
             name.strip_prefix(metric.name).is_some_and(|rest| matches!(rest, "_bucket" | "_sum" | "_count"))
         }
