@@ -13,7 +13,7 @@ use std::{
 
 use anyhow::{Context, ensure};
 use clap::Args;
-use pacsvault_harness::{Cluster, Gateway};
+use pacsvault_harness::{Cluster, Gateway, free_ports};
 use serde_json::Value;
 
 use crate::{console, setup, tools, watch};
@@ -110,11 +110,12 @@ pub fn run(options: &Options) -> anyhow::Result<()> {
         read_back(&cluster, stored, folder)?;
     }
     report.row("read everything once more", "every byte identical");
-    let gateway = scan(&mut cluster, &mut report)?;
+    let s3 = format!("127.0.0.1:{}", free_ports(1)?[0]);
+    let gateway = scan(&mut cluster, &s3, &mut report)?;
     summary(&report, &gaps, &healing);
     if options.keep {
         cluster.start(|_| true)?;
-        explain(&cluster, &gateway);
+        explain(&cluster, &gateway, &s3)?;
         gateway.keep();
         cluster.keep();
     }
@@ -160,13 +161,14 @@ fn burn(cluster: &mut Cluster, report: &mut Report) -> anyhow::Result<String> {
 }
 
 /// A scanner sends images through the DICOM gateway while a site is down. A workstation finds them, and a browser shows them.
-fn scan(cluster: &mut Cluster, report: &mut Report) -> anyhow::Result<Gateway> {
+fn scan(cluster: &mut Cluster, s3: &str, report: &mut Report) -> anyhow::Result<Gateway> {
     // The burnt node's place among the voters is taken by another one first.
     cluster.wait_whole()?;
     let (site, _) = cluster.leader()?;
     let killed = cluster.kill(|node| node.site == site)?;
     report.row(format!("kill -9 {}", killed.join(" and ")), format!("site {site} is gone again"));
-    let gateway = Gateway::start(cluster, "gateway", "others = [\"store\", \"query\"]", "")?;
+    let door = format!("[s3]\nlisten = \"{s3}\"\n");
+    let gateway = Gateway::start(cluster, "gateway", "others = [\"store\", \"query\"]", &door)?;
     let address = ["-aec", "PACSVAULT", "127.0.0.1", &gateway.dicom.to_string()].map(str::to_owned);
     if !tools::on_path("storescu") {
         report.row("a scanner", "SKIPPED: `apt-get install dcmtk` brings one to try with");
@@ -405,7 +407,9 @@ fn summary(report: &Report, gaps: &Value, healing: &str) {
     println!("When a node burnt with everything on it, the others were at full contract again after {healing}.");
 }
 
-fn explain(cluster: &Cluster, gateway: &Gateway) {
+fn explain(cluster: &Cluster, gateway: &Gateway, s3: &str) -> anyhow::Result<()> {
+    cluster.wait_whole()?;
+    let pair = tools::output(cluster.admin().args(["key-pair", "create", "demo", "--studies"]))?;
     let pids = cluster.pids().into_iter().chain(gateway.pid());
     let pids: Vec<String> = pids.map(|pid| pid.to_string()).collect();
     println!("\nThe cluster is still running. Talk to it:");
@@ -420,5 +424,11 @@ fn explain(cluster: &Cluster, gateway: &Gateway) {
     }
     println!("  studies in a browser: {}", gateway.web);
     println!("  for scanners: storescu -aec PACSVAULT 127.0.0.1 {} IMAGE.dcm", gateway.dicom);
+    println!("Over S3, with the key pair `demo`:");
+    pair.lines().for_each(|line| println!("  {line}"));
+    let aws = format!("aws --endpoint-url http://{s3} s3");
+    println!("  {aws} ls s3://studies/\n  {aws} mb s3://first\n  {aws} cp README.md s3://first/");
+    println!("  rclone tree --s3-provider Other --s3-env-auth --s3-endpoint http://{s3} :s3:studies");
     println!("Stop it: kill {}", pids.join(" "));
+    Ok(())
 }

@@ -53,6 +53,7 @@ spec:
             - {name: dicom, containerPort: 11112}
             - {name: dicom-tls, containerPort: 2762}
             - {name: web, containerPort: 8042}
+            - {name: s3, containerPort: 9000}
             - {name: ops, containerPort: 9400}
           readinessProbe:
             httpGet: {path: /readyz, port: ops}
@@ -107,6 +108,19 @@ spec:
   ports:
     - {name: web, port: 8042, targetPort: web}
 ---
+# For all that speaks S3; any pod answers any request. Put `tls` into gateway.toml, or before it an Ingress with TLS that passes on
+# the header Host and the path as they are: both are signed.
+apiVersion: v1
+kind: Service
+metadata:
+  name: pacsvault-s3
+  namespace: pacsvault
+  labels: {app.kubernetes.io/name: pacsvault-gateway}
+spec:
+  selector: {app.kubernetes.io/name: pacsvault-gateway}
+  ports:
+    - {name: s3, port: 9000, targetPort: s3}
+---
 # Scanners and viewers are no pods, and images are sent to wherever the configuration says: name their addresses here if you like.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
@@ -118,7 +132,7 @@ spec:
     matchLabels: {app.kubernetes.io/name: pacsvault-gateway}
   policyTypes: [Ingress, Egress]
   ingress:
-    - ports: [{port: dicom}, {port: dicom-tls}, {port: web}]
+    - ports: [{port: dicom}, {port: dicom-tls}, {port: web}, {port: s3}]
     # Prometheus, in the namespace "monitoring".
     - ports: [{port: ops}]
       from:

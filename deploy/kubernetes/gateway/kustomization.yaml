@@ -1,4 +1,4 @@
-# The DICOM gateway: scanners, PACS and viewers reach the vault through it. An overlay that has `components: [../gateway]` gets two pods for
+# The gateway: scanners, PACS, viewers and clients of S3 reach the vault here. An overlay that has `components: [../gateway]` gets two pods for
 # this Kubernetes cluster; `replicas` in the overlay sets more, which are spread over the zones.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
