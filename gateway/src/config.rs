@@ -6,7 +6,9 @@
 use std::{
     collections::BTreeMap,
     net::SocketAddr,
+    num::NonZeroU32,
     path::{Path, PathBuf},
+    time::Duration,
 };
 
 use pacsvault_client::{Config as Vault, Settings};
@@ -141,6 +143,21 @@ pub struct Web {
     pub origins: Vec<String>,
 }
 
+/// The S3 door.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct S3 {
+    /// Where it listens.
+    pub listen: SocketAddr,
+    /// HTTPS, if there is any.
+    pub tls: Option<Tls>,
+    /// What buckets say of where they are. Signatures may name any region.
+    pub region: String,
+    /// Under these names a bucket may stand in front: `BUCKET.s3.example.org`.
+    pub domains: Vec<String>,
+    /// The longest pause between two walks over the buckets with lifecycle rules.
+    pub lifecycle_every: Duration,
+}
+
 /// All of it.
 #[derive(Debug, Clone)]
 pub struct Config {
@@ -154,6 +171,8 @@ pub struct Config {
     pub others: Peer,
     /// DICOMweb.
     pub web: Option<Web>,
+    /// S3.
+    pub s3: Option<S3>,
     /// Health and metrics, over plain HTTP.
     pub ops_listen: Option<SocketAddr>,
 }
@@ -168,6 +187,7 @@ struct Raw {
     #[serde(default)]
     peers: Vec<RawPeer>,
     web: Option<RawWeb>,
+    s3: Option<RawS3>,
     ops_listen: Option<SocketAddr>,
 }
 
@@ -219,6 +239,29 @@ struct RawWeb {
     token_file: Option<PathBuf>,
     #[serde(default)]
     origins: Vec<String>,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct RawS3 {
+    listen: SocketAddr,
+    tls: Option<RawTls>,
+    region: Option<String>,
+    #[serde(default)]
+    domains: Vec<String>,
+    lifecycle_every_s: Option<NonZeroU32>,
+}
+
+impl RawS3 {
+    fn absolute(self, base: &Path) -> S3 {
+        S3 {
+            listen: self.listen,
+            tls: self.tls.map(|tls| tls.absolute(base)),
+            region: self.region.unwrap_or_else(|| "us-east-1".to_owned()),
+            domains: self.domains,
+            lifecycle_every: Duration::from_secs(self.lifecycle_every_s.map_or(3_600, NonZeroU32::get).into()),
+        }
+    }
 }
 
 impl RawTls {
@@ -313,11 +356,15 @@ impl Config {
             token_file: web.token_file.map(|path| base.join(path)),
             origins: web.origins,
         });
-        if dicom.listen.is_none() && dicom.listen_tls.is_none() && web.is_none() {
-            let reason = "nobody could reach this gateway: set it, or [web] listen".to_owned();
+        let s3 = raw.s3.map(|s3| s3.absolute(base));
+        if s3.is_some() && vault.via_node {
+            return Err(wrong("vault.via_node", "S3 needs a gateway that encrypts by itself: leave it out".to_owned()));
+        }
+        if dicom.listen.is_none() && dicom.listen_tls.is_none() && web.is_none() && s3.is_none() {
+            let reason = "nobody could reach this gateway: set it, or [web] listen, or [s3] listen".to_owned();
             return Err(wrong("dicom.listen", reason));
         }
-        Ok(Self { vault, dicom, peers, others, web, ops_listen: raw.ops_listen })
+        Ok(Self { vault, dicom, peers, others, web, s3, ops_listen: raw.ops_listen })
     }
 
     /// What is said of the AE with this title.

@@ -3,7 +3,8 @@
 //! ```text
 //! modality ── DIMSE ──▶ dimse ─┐
 //!                              ├─▶ ingest ─▶ client of the vault ─▶ nodes
-//! viewer ──── DICOMweb ─▶ web ─┘
+//! viewer ──── DICOMweb ─▶ web ─┘                    ▲
+//! PACS, backup tool ── S3 ──▶ s3 ───────────────────┘
 //! ```
 //!
 //! **Invariants.** The gateway keeps nothing of its own: two or more may serve one AE title, and any of them may stop. "Stored" and
@@ -17,11 +18,13 @@ pub mod correct;
 pub mod dataset;
 pub mod dimse;
 pub mod gateway;
+mod https;
 pub mod index;
 pub mod ingest;
 pub mod json;
 mod lobby;
 pub mod ops;
+pub mod s3;
 pub mod syntax;
 pub mod tls;
 pub mod web;

@@ -4,8 +4,8 @@ use std::{path::PathBuf, process::ExitCode, time::Duration};
 
 use anyhow::Context;
 use clap::Parser;
-use pacsvault_client::Client;
-use pacsvault_gateway::{config::Config, conformance, dimse, gateway::Gateway, ops, tls, web};
+use pacsvault_client::{Client, Mode};
+use pacsvault_gateway::{config::Config, conformance, dimse, gateway::Gateway, ops, s3, tls, web};
 use pacsvault_runtime::{log, outlive_file_limits};
 use pacsvault_security::gate::Gate;
 use tokio::{
@@ -19,14 +19,14 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 /// How long associations have to end by themselves when the gateway is told to stop.
 const DRAIN_FOR: Duration = Duration::from_secs(30);
 
-/// Lets scanners, PACS and viewers store, find and read studies of a pacsvault cluster: DIMSE and DICOMweb.
+/// Lets scanners, PACS and viewers store, find and read studies of a pacsvault cluster: DIMSE and DICOMweb. Serves its buckets by S3.
 ///
 /// Keeps nothing of its own: run two or more with one configuration. SIGHUP reads the configuration again; SIGTERM lets associations end.
 #[derive(Parser)]
 #[command(
     name = "pacsvault-gateway",
     version,
-    after_help = "Example:\n  pacsvault-gateway --config /etc/pacsvault/gateway.toml\n\nThe smallest configuration:\n\n  [vault]                            # as in the client's file\n  endpoints = [\"10.1.0.5:7400\"]\n  ca = \"pki/ca.pem\"                  # keyring.toml lies beside it\n  cert = \"pki/gateway-main.pem\"\n  key = \"pki/gateway-main.key\"\n  [dicom]\n  listen = \"0.0.0.0:11112\"           # storescu -aec PACSVAULT this-machine 11112 image.dcm\n  [web]\n  listen = \"127.0.0.1:8042\"          # the study browser, and /dicom-web\n\nAll keys are in docs/gateway.md. Log level: PACSVAULT_LOG=info,pacsvault_gateway=debug"
+    after_help = "Example:\n  pacsvault-gateway --config /etc/pacsvault/gateway.toml\n\nThe smallest configuration:\n\n  [vault]                            # as in the client's file\n  endpoints = [\"10.1.0.5:7400\"]\n  ca = \"pki/ca.pem\"                  # keyring.toml lies beside it\n  cert = \"pki/gateway-main.pem\"\n  key = \"pki/gateway-main.key\"\n  [dicom]\n  listen = \"0.0.0.0:11112\"           # storescu -aec PACSVAULT this-machine 11112 image.dcm\n  [web]\n  listen = \"127.0.0.1:8042\"          # the study browser, and /dicom-web\n  [s3]\n  listen = \"127.0.0.1:9000\"          # aws --endpoint-url http://127.0.0.1:9000 s3 ls\n\nAll keys are in docs/gateway.md. Log level: PACSVAULT_LOG=info,pacsvault_gateway=debug"
 )]
 struct Arguments {
     /// Configuration file (TOML)
@@ -64,23 +64,31 @@ fn start(arguments: &Arguments) -> anyhow::Result<()> {
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().thread_name("pacsvault").build()?;
     if arguments.check {
         let _inside = runtime.enter();
-        Client::connect(config.vault.clone())?;
+        connect(&config)?;
         if let Some(web) = &config.web {
             Gate::new(web.token_file.clone())?;
         }
         let of_web = config.web.as_ref().and_then(|web| web.tls.as_ref());
-        for settings in [config.dicom.tls.as_ref(), of_web].into_iter().flatten() {
+        let of_s3 = config.s3.as_ref().and_then(|s3| s3.tls.as_ref());
+        for settings in [config.dicom.tls.as_ref(), of_web, of_s3].into_iter().flatten() {
             tls::server(settings, &[]).map_err(anyhow::Error::msg)?;
         }
         println!("{}: fine", path.display());
         return Ok(());
     }
     let filter = std::env::var("PACSVAULT_LOG").unwrap_or_else(|_| "info".to_owned());
-    let repeats = log::start(&filter, arguments.log_json, None);
+    // That crate logs whole requests, with the names of objects and with signatures.
+    let repeats = log::start(&format!("{filter},s3s=off"), arguments.log_json, None);
     runtime.spawn(repeats.tell());
     let served = runtime.block_on(serve(config, path));
     runtime.shutdown_timeout(Duration::from_secs(5));
     served
+}
+
+fn connect(config: &Config) -> anyhow::Result<Client> {
+    let client = Client::connect(config.vault.clone())?;
+    anyhow::ensure!(config.s3.is_none() || client.mode() == Mode::Direct, "[s3] needs a certificate of role gateway");
+    Ok(client)
 }
 
 async fn bind(listen: std::net::SocketAddr) -> anyhow::Result<TcpListener> {
@@ -91,7 +99,7 @@ async fn serve(config: Config, path: PathBuf) -> anyhow::Result<()> {
     outlive_file_limits();
     let (mut hangups, mut terminate) = (signal(SignalKind::hangup())?, signal(SignalKind::terminate())?);
     let metrics = ops::install()?;
-    let client = Client::connect(config.vault.clone())?;
+    let client = connect(&config)?;
     let gateway = Gateway::new(client, config.clone());
     let mut doors = tokio::task::JoinSet::new();
     for (listen, with_tls) in [(config.dicom.listen, false), (config.dicom.listen_tls, true)] {
@@ -108,6 +116,16 @@ async fn serve(config: Config, path: PathBuf) -> anyhow::Result<()> {
         doors.spawn(async move {
             if let Err(error) = web::serve(gateway, listener, web).await {
                 tracing::error!(%error, "the web door is closed");
+            }
+        });
+    }
+    if let Some(settings) = config.s3.clone() {
+        let (listener, gateway) = (bind(settings.listen).await?, gateway.clone());
+        tracing::info!(listen = %settings.listen, tls = settings.tls.is_some(), "S3");
+        tokio::spawn(s3::lifecycle::run(gateway.clone(), settings.lifecycle_every));
+        doors.spawn(async move {
+            if let Err(error) = s3::serve(gateway, listener, settings).await {
+                tracing::error!(%error, "the S3 door is closed");
             }
         });
     }

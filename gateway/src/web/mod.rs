@@ -18,7 +18,6 @@ mod store;
 use std::{
     net::{Ipv4Addr, SocketAddr},
     sync::Arc,
-    time::Duration,
 };
 
 use axum::{
@@ -29,33 +28,16 @@ use axum::{
     response::{IntoResponse, Response},
     routing::{get, post},
 };
-use hyper_util::{
-    rt::{TokioExecutor, TokioIo, TokioTimer},
-    server::{
-        conn::auto::Builder,
-        graceful::{GracefulShutdown, Watcher},
-    },
-    service::TowerToHyperService,
-};
 use pacsvault_ports::peer::{Class, Fault};
 use pacsvault_runtime::wall_now;
 use pacsvault_security::gate::{Gate, OIDC_PATH, Refusal};
 use serde_json::json;
-use tokio::{io, net::TcpListener};
-use tokio_rustls::TlsAcceptor;
-use tower::ServiceExt;
+use tokio::net::TcpListener;
 
-use crate::{
-    config::Web,
-    gateway::Gateway,
-    lobby::{Lobby, Pass},
-    tls,
-};
+use crate::{config::Web, gateway::Gateway, https};
 
 /// Longest body that is read as a whole, which is the form to sign in. Images are passed on as they come.
 const FORM_BYTES_MAX: usize = 4 << 10;
-/// How long a connection may be without a request, or without an answer to a probe.
-const IDLE_FOR: Duration = Duration::from_secs(120);
 
 /// What handlers share.
 #[derive(Clone)]
@@ -204,9 +186,6 @@ async fn admit(State(shared): State<Shared>, request: Request, next: Next) -> Re
 /// The token or the certificate cannot be used.
 pub async fn serve(gateway: Arc<Gateway>, listener: TcpListener, web: Web) -> anyhow::Result<()> {
     let gate = Gate::new(web.token_file.clone())?;
-    if let Some(settings) = &web.tls {
-        tls::server(settings, &[]).map_err(anyhow::Error::msg)?;
-    }
     let shared = Shared { gateway: gateway.clone(), gate, origins: web.origins.clone().into() };
     let admitted = middleware::from_fn_with_state(shared.clone(), admit);
     let routes = routes()
@@ -214,56 +193,5 @@ pub async fn serve(gateway: Arc<Gateway>, listener: TcpListener, web: Web) -> an
         .layer(DefaultBodyLimit::max(FORM_BYTES_MAX))
         .layer(admitted)
         .with_state(shared);
-    let mut stopped = std::pin::pin!(gateway.stopped());
-    let (ending, port) = (GracefulShutdown::new(), listener.local_addr()?.port());
-    let mut lobby = Lobby::new(listener);
-    loop {
-        let (stream, stranger) = tokio::select! {
-            accepted = lobby.accept() => accepted,
-            () = &mut stopped => break,
-        };
-        let (from, tls, watcher) = (stranger.from, web.tls.clone(), ending.watcher());
-        let (routes, caller) = (routes.clone(), (from, stranger.pass.clone()));
-        let served = async move {
-            let Some(settings) = tls else { return connection(stream, routes, caller, ("http", port), watcher).await };
-            let acceptor = TlsAcceptor::from(tls::server(&settings, &[b"h2", b"http/1.1"])?);
-            let stream = acceptor.accept(stream).await.map_err(|error| error.to_string())?;
-            connection(stream, routes, caller, ("https", port), watcher).await
-        };
-        tokio::spawn(async move {
-            if let Some(Err(error)) = stranger.during(served).await {
-                tracing::debug!(%from, error, "web connection ended");
-            }
-        });
-    }
-    drop(lobby);
-    ending.shutdown().await;
-    Ok(())
-}
-
-async fn connection<S: io::AsyncRead + io::AsyncWrite + Send + Unpin + 'static>(
-    stream: S,
-    routes: Router,
-    (from, pass): (SocketAddr, Pass),
-    (scheme, port): (&'static str, u16),
-    watcher: Watcher,
-) -> Result<(), String> {
-    let service = routes.map_request(move |mut request: axum::http::Request<hyper::body::Incoming>| {
-        request.extensions_mut().insert(ConnectInfo(from));
-        request.extensions_mut().insert(pass.clone());
-        // HTTP/2 names the host in the address alone.
-        if let Some(host) = request.uri().authority().and_then(|host| HeaderValue::from_str(host.as_str()).ok()) {
-            request.headers_mut().insert(header::HOST, host);
-        }
-        request.headers_mut().insert("x-pacsvault-scheme", HeaderValue::from_static(scheme));
-        request.headers_mut().insert("x-pacsvault-port", port.into());
-        request.map(axum::body::Body::new)
-    });
-    let mut builder = Builder::new(TokioExecutor::new());
-    builder.http1().timer(TokioTimer::new()).header_read_timeout(IDLE_FOR);
-    builder.http2().timer(TokioTimer::new()).keep_alive_interval(IDLE_FOR).keep_alive_timeout(IDLE_FOR);
-    // When the gateway stops, requests under way are answered, and connections without one end.
-    let served =
-        watcher.watch(builder.serve_connection(TokioIo::new(stream), TowerToHyperService::new(service)).into_owned());
-    served.await.map_err(|error| error.to_string())
+    https::serve(&gateway, listener, web.tls, routes).await
 }

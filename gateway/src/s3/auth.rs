@@ -1,0 +1,199 @@
+//! Whose request it is: key pairs and their secrets, and what a signature must cover.
+//!
+//! **Invariants.**
+//! - Nothing is done without a signature. Every header that changes what a request does is covered by it.
+//! - Only secrets are remembered here. The vault judges each request by its present policy, so a revocation does not wait for us.
+
+use std::{
+    collections::HashMap,
+    sync::{Arc, Mutex, OnceLock, PoisonError},
+    time::{Duration, Instant},
+};
+
+use http::{HeaderMap, Uri, header};
+use pacsvault_client::Client;
+use pacsvault_model::{ids::Tenant, wire::v1};
+use s3s::{
+    S3ErrorCode, S3Result,
+    access::{S3Access, S3AccessContext},
+    auth::{S3Auth, SecretKey},
+    dto::{Timestamp, TimestampFormat},
+    s3_error,
+};
+
+use super::{call::Told, description::millis};
+use crate::lobby::Pass;
+
+/// For so long a secret is used without asking again. A secret that was replaced under the same ID works so much longer.
+const REMEMBERED_FOR: Duration = Duration::from_secs(5);
+/// How far the date of a request may be from ours: that of S3.
+const SKEW_MILLIS_MAX: u64 = 15 * 60_000;
+/// What a signature of version 2 may ask for. The others are chosen by words in the query that it does not cover.
+const OF_VERSION_2: [&str; 19] = [
+    "AbortMultipartUpload",
+    "CompleteMultipartUpload",
+    "CopyObject",
+    "CreateBucket",
+    "CreateMultipartUpload",
+    "DeleteBucket",
+    "DeleteObject",
+    "DeleteObjects",
+    "GetBucketLocation",
+    "GetObject",
+    "HeadBucket",
+    "HeadObject",
+    "ListBuckets",
+    "ListObjects",
+    "ListObjectsV2",
+    "ListParts",
+    "PutObject",
+    "UploadPart",
+    "UploadPartCopy",
+];
+
+/// A key pair that the vault knows.
+pub struct Known {
+    /// As the policy has it.
+    pub pair: v1::KeyPair,
+    /// Whose buckets it sees.
+    pub tenant: Tenant,
+    secret: SecretKey,
+    asked_at: Instant,
+}
+
+/// What is known of a request once its signature is checked.
+pub struct Seen {
+    /// As S3 names it.
+    pub operation: String,
+    /// Of its key pair.
+    pub tenant: Tenant,
+}
+
+/// The key pairs that were used lately. Cheap to clone.
+#[derive(Clone)]
+pub struct KeyPairs {
+    client: Client,
+    known: Arc<Mutex<HashMap<String, Arc<Known>>>>,
+}
+
+impl KeyPairs {
+    pub fn new(client: Client) -> Self {
+        Self { client, known: Arc::default() }
+    }
+
+    /// The key pair with this access key ID.
+    pub async fn find(&self, id: &str) -> S3Result<Arc<Known>> {
+        let known = || self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_fresh = |known: &Arc<Known>| known.asked_at.elapsed() < REMEMBERED_FOR;
+        if let Some(fresh) = known().get(id).filter(|known| is_fresh(known)) {
+            return Ok(fresh.clone());
+        }
+        let asked_at = Instant::now();
+        let pair = self.client.ask(v1::FindKeyPairRequest { id: id.to_owned() }).await;
+        let pair = pair.or_missing(S3ErrorCode::InvalidAccessKeyId)?;
+        let secret = self.client.coordinator().keyring().told()?.open_secret(id, &pair.sealed_secret);
+        let unfit =
+            || s3_error!(InvalidAccessKeyId, "the keys of this gateway do not open the secret of this key pair");
+        let (secret, tenant) = secret.zip(pair.tenant.parse().ok()).ok_or_else(unfit)?;
+        let found = Arc::new(Known { pair, tenant, secret: secret.into(), asked_at });
+        let mut known = known();
+        known.retain(|_, other| is_fresh(other));
+        known.insert(id.to_owned(), found.clone());
+        Ok(found)
+    }
+}
+
+#[async_trait::async_trait]
+impl S3Auth for KeyPairs {
+    async fn get_secret_key(&self, access_key: &str) -> S3Result<SecretKey> {
+        Ok(self.find(access_key).await?.secret.clone())
+    }
+}
+
+#[async_trait::async_trait]
+impl S3Access for KeyPairs {
+    async fn check(&self, request: &mut S3AccessContext<'_>) -> S3Result<()> {
+        let unsigned =
+            || s3_error!(AccessDenied, "requests must be signed: `pacsvault key-pair create` makes a key pair");
+        let known = self.find(&request.credentials().ok_or_else(unsigned)?.access_key).await?;
+        let operation = request.s3_op().name().to_owned();
+        // A form is signed by its fields, and its headers are not looked at.
+        if operation != "PostObject" {
+            check_covered(&operation, request.uri(), request.headers(), self.client.env().wall().0)?;
+        }
+        let extensions = request.extensions_mut();
+        extensions.get().into_iter().for_each(Pass::admit);
+        if let Some(seen) = extensions.get::<Arc<OnceLock<Seen>>>() {
+            seen.get_or_init(|| Seen { operation, tenant: known.tenant.clone() });
+        }
+        extensions.insert(known);
+        Ok(())
+    }
+}
+
+/// The value of a word in the query.
+pub fn query(uri: &Uri, name: &str) -> Option<String> {
+    let mut pairs = form_urlencoded::parse(uri.query()?.as_bytes());
+    pairs.find(|(key, _)| key == name).map(|(_, value)| value.into_owned())
+}
+
+/// Refuses a request that asks for more than its signature covers. `s3s` checks what was signed, not that all was: the holder of a link for
+/// one upload could add a header, and have any object copied. The kinds of signatures are tried in the order of `s3s`.
+fn check_covered(operation: &str, uri: &Uri, headers: &HeaderMap, now_millis: u64) -> S3Result<()> {
+    let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
+    let authorization = text(header::AUTHORIZATION.as_str()).unwrap_or_default();
+    let signed = match query(uri, "X-Amz-Signature") {
+        _ if query(uri, "Signature").is_some() => return check_version_2(operation),
+        Some(_) => query(uri, "X-Amz-SignedHeaders"),
+        None if authorization.starts_with("AWS ") => {
+            let date = text("x-amz-date").or_else(|| text("date")).unwrap_or_default().replace("+0000", "GMT");
+            let date =
+                Timestamp::parse(TimestampFormat::HttpDate, &date).map_err(|_| s3_error!(AccessDenied, "no date"))?;
+            let is_fresh = millis(&date).abs_diff(now_millis) <= SKEW_MILLIS_MAX;
+            return if is_fresh { check_version_2(operation) } else { Err(s3_error!(RequestTimeTooSkewed)) };
+        }
+        None => authorization.split([',', ' ']).find_map(|it| it.strip_prefix("SignedHeaders=")).map(str::to_owned),
+    };
+    let signed = signed.unwrap_or_default();
+    // The digest of the content is part of a signature in a header, and can only refuse content otherwise.
+    let counts = |name: &&str| name.starts_with("x-amz-") && *name != "x-amz-content-sha256";
+    let is_signed = |name: &&str| signed.split(';').any(|one| one.eq_ignore_ascii_case(name));
+    match headers.keys().map(header::HeaderName::as_str).filter(counts).find(|name| !is_signed(name)) {
+        Some(name) => Err(s3_error!(AccessDenied, "the header {name} is not signed")),
+        None => Ok(()),
+    }
+}
+
+fn check_version_2(operation: &str) -> S3Result<()> {
+    if OF_VERSION_2.contains(&operation) {
+        return Ok(());
+    }
+    Err(s3_error!(AccessDenied, "{operation} needs a signature of version 4 (AWS4-HMAC-SHA256)"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn is_let_in(operation: &str, uri: &str, headers: &[(&'static str, &str)]) -> bool {
+        let pair =
+            |(name, value): &(&'static str, &str)| (name.parse().expect("a name"), value.parse().expect("a value"));
+        check_covered(operation, &uri.parse().expect("an address"), &headers.iter().map(pair).collect(), 0).is_ok()
+    }
+
+    #[test]
+    fn a_signature_lets_in_no_more_than_it_covers() {
+        let link = "/b/k?X-Amz-Signature=00&X-Amz-SignedHeaders=host%3Bx-amz-meta-a";
+        let copy = ("x-amz-copy-source", "secret/object");
+        let claim =
+            ("authorization", "AWS4-HMAC-SHA256 Credential=a, SignedHeaders=host;x-amz-copy-source, Signature=0");
+        assert!(is_let_in("PutObject", link, &[("x-amz-meta-a", "1")]));
+        assert!(!is_let_in("CopyObject", link, &[copy]));
+        assert!(!is_let_in("CopyObject", link, &[copy, claim]));
+        assert!(is_let_in("CopyObject", "/b/k", &[copy, claim]));
+        assert!(is_let_in("PutObject", "/b/k?Signature=0", &[]));
+        assert!(!is_let_in("PutObjectRetention", "/b/k?Signature=0&retention", &[]));
+        let dated = |date| is_let_in("GetObject", "/b/k", &[("authorization", "AWS a:0"), ("date", date)]);
+        assert!(dated("Thu, 01 Jan 1970 00:10:00 GMT") && !dated("Thu, 01 Jan 1970 00:20:00 GMT"));
+    }
+}

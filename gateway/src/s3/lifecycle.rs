@@ -1,0 +1,349 @@
+//! Lifecycle rules: objects, older versions, delete markers and uploads that go when their time has come.
+//!
+//! Every gateway walks the buckets that have rules. None knows of the others: each step names its version, so a second one does nothing.
+//!
+//! **Invariants.** What expires is deleted like everything else. So locks and holds refuse it, and it waits in the trash.
+//!
+//! SPEC: Amazon S3 User Guide, "Lifecycle configuration elements".
+
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+
+use futures::{StreamExt, stream};
+use pacsvault_client::buckets::Listed;
+use pacsvault_model::{catalog::SealedInstance, ids::Tenant, wire::v1};
+use s3s::{S3ErrorCode, S3Result, dto, s3_error};
+
+use super::{
+    buckets::setting,
+    call::{Call, Told, signed},
+    description::{is_marker, millis, name_of},
+    terms::{Tags, pair},
+};
+use crate::gateway::Gateway;
+
+const LIFECYCLE: &str = "lifecycle";
+/// Most rules of a bucket, and the longest id of one: those of S3.
+const RULES_MAX: usize = 1_000;
+const ID_CHARS_MAX: usize = 255;
+const DAY_MILLIS: u64 = 86_400_000;
+/// Versions that are deleted at once.
+const AT_ONCE: usize = 16;
+
+/// What a rule is for.
+#[derive(Default)]
+struct Filter {
+    prefix: String,
+    tags: Vec<(String, String)>,
+    larger_than: Option<i64>,
+    smaller_than: Option<i64>,
+}
+
+/// What rules ask of a version.
+struct Facts<'a> {
+    name: &'a str,
+    size_bytes: u64,
+    tags: Tags,
+    stored_millis: u64,
+    age: Age,
+}
+
+#[derive(Clone, Copy)]
+enum Age {
+    /// The current version.
+    Current,
+    /// A delete marker with nothing behind it.
+    LoneMarker,
+    /// Another one has come at this time; so many others that are not current are newer.
+    Noncurrent { since_millis: u64, newer: i32 },
+}
+
+impl Filter {
+    fn of(rule: &dto::LifecycleRule) -> Self {
+        let filter = rule.filter.clone().unwrap_or_default();
+        let and = filter.and.unwrap_or_default();
+        Self {
+            prefix: and.prefix.or(filter.prefix).or_else(|| rule.prefix.clone()).unwrap_or_default(),
+            tags: and.tags.iter().flatten().chain(&filter.tag).map(pair).collect(),
+            larger_than: and.object_size_greater_than.or(filter.object_size_greater_than),
+            smaller_than: and.object_size_less_than.or(filter.object_size_less_than),
+        }
+    }
+
+    fn picks(&self, facts: &Facts<'_>) -> bool {
+        let size = signed::<i64>(facts.size_bytes);
+        facts.name.starts_with(&self.prefix)
+            && self.tags.iter().all(|(key, value)| facts.tags.get(key) == Some(value))
+            && self.larger_than.is_none_or(|least| size > least)
+            && self.smaller_than.is_none_or(|most| size < most)
+    }
+}
+
+/// Whether so many days have passed. As in S3, they end at the next midnight UTC.
+fn has_passed(days: Option<i32>, since_millis: u64, now_millis: u64) -> bool {
+    let days = days.and_then(|days| u64::try_from(days).ok());
+    days.is_some_and(|days| (since_millis.div_ceil(DAY_MILLIS) + days) * DAY_MILLIS <= now_millis)
+}
+
+fn is_due((rule, filter): &(dto::LifecycleRule, Filter), facts: &Facts<'_>, now_millis: u64) -> bool {
+    let expires = |it: &dto::LifecycleExpiration| {
+        has_passed(it.days, facts.stored_millis, now_millis)
+            || it.date.as_ref().is_some_and(|date| millis(date) <= now_millis)
+    };
+    filter.picks(facts)
+        && match facts.age {
+            Age::Current => rule.expiration.as_ref().is_some_and(expires),
+            Age::LoneMarker => {
+                rule.expiration.as_ref().is_some_and(|it| it.expired_object_delete_marker == Some(true) || expires(it))
+            }
+            Age::Noncurrent { since_millis, newer } => rule.noncurrent_version_expiration.as_ref().is_some_and(|it| {
+                has_passed(it.noncurrent_days, since_millis, now_millis)
+                    && newer >= it.newer_noncurrent_versions.unwrap_or(0)
+            }),
+        }
+}
+
+/// Refuses a rule that S3 refuses, or that would not be followed.
+fn check(rule: &dto::LifecycleRule) -> S3Result<()> {
+    if rule.transitions.iter().flatten().next().is_some()
+        || rule.noncurrent_version_transitions.iter().flatten().next().is_some()
+    {
+        return Err(s3_error!(NotImplemented, "there are no storage classes, and so no transitions"));
+    }
+    let (expiration, filter) = (rule.expiration.clone().unwrap_or_default(), rule.filter.clone().unwrap_or_default());
+    let count = |said: &[bool]| said.iter().filter(|is_said| **is_said).count();
+    let whens = count(&[
+        expiration.days.is_some(),
+        expiration.date.is_some(),
+        expiration.expired_object_delete_marker == Some(true),
+    ]);
+    let sizes = [filter.object_size_greater_than.is_some(), filter.object_size_less_than.is_some()];
+    let filters = count(&[filter.and.is_some(), filter.prefix.is_some(), filter.tag.is_some(), rule.prefix.is_some()])
+        + count(&sizes);
+    if !matches!(rule.status.as_str(), dto::ExpirationStatus::ENABLED | dto::ExpirationStatus::DISABLED)
+        || whens > 1
+        || filters > 1
+    {
+        return Err(s3_error!(
+            MalformedXML,
+            "a rule is Enabled or Disabled, expires in one way, and joins filters with And"
+        ));
+    }
+    let noncurrent = rule.noncurrent_version_expiration.as_ref().map(|it| it.noncurrent_days.unwrap_or(0));
+    let abort = rule.abort_incomplete_multipart_upload.as_ref().map(|it| it.days_after_initiation.unwrap_or(0));
+    let wrong = [
+        (rule.id.as_ref().is_some_and(|id| id.chars().count() > ID_CHARS_MAX), "an ID has at most 255 characters"),
+        ([expiration.days, noncurrent, abort].into_iter().flatten().any(|days| days < 1), "days are 1 or more"),
+        (expiration.date.is_some_and(|date| !millis(&date).is_multiple_of(DAY_MILLIS)), "a date is at midnight UTC"),
+        (rule.expiration.is_none() && noncurrent.is_none() && abort.is_none(), "a rule needs an action"),
+        (abort.is_some() && !Filter::of(rule).tags.is_empty(), "uploads are not picked by tags"),
+    ];
+    wrong
+        .into_iter()
+        .find(|(is_wrong, _)| *is_wrong)
+        .map_or(Ok(()), |(_, why)| Err(s3_error!(InvalidArgument, "{why}")))
+}
+
+/// Tells the [`Age`] of the versions of a listing, which come by name, the newest first.
+#[derive(Default)]
+struct Ages {
+    /// Of the name that is being walked, from its current version on: when the last one was stored, and how many were not current.
+    before: Option<(String, u64, i32)>,
+    /// A current delete marker, until it is known whether anything is behind it.
+    marker: Option<SealedInstance>,
+}
+
+impl Ages {
+    /// Takes the next version, or the end. Answers those whose age is known now.
+    fn next(&mut self, listed: Option<Listed>) -> Vec<(SealedInstance, Age)> {
+        let name = listed.as_ref().map(|listed| name_of(&listed.sealed).to_owned());
+        let lone = self.marker.take().filter(|marker| Some(name_of(marker)) != name.as_deref());
+        let mut known = Vec::from_iter(lone.map(|marker| (marker, Age::LoneMarker)));
+        let Some((Listed { sealed, is_current }, name)) = listed.zip(name) else { return known };
+        match self.before.take().filter(|(before, ..)| *before == name) {
+            Some((_, since_millis, newer)) => {
+                self.before = Some((name, sealed.time.0, newer.saturating_add(1)));
+                known.push((sealed, Age::Noncurrent { since_millis, newer }));
+            }
+            // What a restore has brought back, and the versions that it has put aside, are left to people.
+            None if !is_current || sealed.highest.is_some() => {}
+            None => {
+                self.before = Some((name, sealed.time.0, 0));
+                if is_marker(&sealed) {
+                    self.marker = Some(sealed);
+                } else {
+                    known.push((sealed, Age::Current));
+                }
+            }
+        }
+        known
+    }
+}
+
+/// Follows the rules of all buckets, for ever.
+pub async fn run(gateway: Arc<Gateway>, every: Duration) {
+    loop {
+        // Gateways that have started together do not walk together.
+        let share = u32::try_from(gateway.client.env().random() % 512).unwrap_or(0);
+        tokio::time::sleep(every * (512 + share) / 1_024).await;
+        let tenants = gateway.client.ask(v1::ListBucketsRequest::default()).await.told();
+        for tenant in counted(tenants).map(|reply| reply.tenants).unwrap_or_default() {
+            let Ok(tenant) = tenant.parse::<Tenant>() else { continue };
+            let call = Call { gateway: gateway.clone(), region: "".into(), tenant, signer: None, trailers: None };
+            for bucket in counted(gateway.client.buckets(&call.tenant).await.told()).unwrap_or_default() {
+                if bucket.settings.iter().any(|setting| setting.name == LIFECYCLE) {
+                    counted(call.follow_rules(&bucket.name).await);
+                }
+            }
+        }
+    }
+}
+
+/// Tells of a failure. The next walk tries again.
+fn counted<T>(result: S3Result<T>) -> Option<T> {
+    let tell = |error: &s3s::S3Error| {
+        metrics::counter!("pacsvault_gateway_s3_lifecycle_failures_total").increment(1);
+        let code =
+            error.message().and_then(|text| text.rsplit_once('[')).map_or("", |(_, code)| code.trim_end_matches(']'));
+        tracing::warn!(error = error.code().as_str(), code, "lifecycle rules wait for the next walk");
+    };
+    result.inspect_err(tell).ok()
+}
+
+impl Call {
+    async fn rules(&self, bucket: &str) -> S3Result<(v1::Versioning, Vec<(dto::LifecycleRule, Filter)>)> {
+        let bucket = self.bucket(bucket).await?;
+        let all: dto::BucketLifecycleConfiguration = setting(&bucket, LIFECYCLE)?.unwrap_or_default();
+        let enabled = all.rules.into_iter().filter(|rule| rule.status.as_str() == dto::ExpirationStatus::ENABLED);
+        Ok((bucket.versioning(), enabled.map(|rule| (rule.clone(), Filter::of(&rule))).collect()))
+    }
+
+    async fn follow_rules(&self, bucket: &str) -> S3Result<()> {
+        let (expired, now_millis) = (metrics::counter!("pacsvault_gateway_s3_expired_total"), self.now_millis());
+        let (_, rules) = self.rules(bucket).await?;
+        let is_abandoned = |upload: &v1::UploadRecord| {
+            let days =
+                |rule: &dto::LifecycleRule| rule.abort_incomplete_multipart_upload.as_ref()?.days_after_initiation;
+            rules.iter().any(|(rule, it)| {
+                upload.name.starts_with(&it.prefix) && has_passed(days(rule), upload.began_millis, now_millis)
+            })
+        };
+        expired.increment(self.abort_uploads(bucket, is_abandoned).await?);
+        let mut asked =
+            v1::ListObjectsRequest { extent: self.extent(bucket)?.to_string(), versions: true, ..Default::default() };
+        let mut ages = Ages::default();
+        loop {
+            // Anew for each page: who takes a rule back wants it to stop.
+            let (versioning, rules) = self.rules(bucket).await?;
+            if rules.iter().all(|(rule, _)| rule.expiration.is_none() && rule.noncurrent_version_expiration.is_none()) {
+                return Ok(());
+            }
+            let page = self.client().objects(asked.clone()).await.or_missing(S3ErrorCode::NoSuchBucket)?;
+            asked.page_token = page.next_page_token;
+            let listed = page.versions.into_iter().map(Some).chain(asked.page_token.is_empty().then_some(None));
+            let mut due = Vec::new();
+            for (sealed, age) in Vec::from_iter(listed.flat_map(|listed| ages.next(listed))) {
+                let (name, size_bytes, tags) = (name_of(&sealed), sealed.seal.size_bytes, self.tags(&sealed.terms)?);
+                let facts = Facts { name, size_bytes, tags, stored_millis: sealed.time.0, age };
+                if rules.iter().any(|rule| is_due(rule, &facts, now_millis)) {
+                    due.push(self.expire(sealed, matches!(age, Age::Current) && versioning != v1::Versioning::Never));
+                }
+            }
+            let mut expiring = stream::iter(due).buffer_unordered(AT_ONCE);
+            while let Some(is_gone) = expiring.next().await {
+                expired.increment(is_gone?.into());
+            }
+            if asked.page_token.is_empty() {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Deletes a version, or hides it behind a marker. False when it is kept, or somebody was faster.
+    async fn expire(&self, sealed: SealedInstance, by_marker: bool) -> S3Result<bool> {
+        let is_locked =
+            sealed.terms.legal_hold() || sealed.terms.retention.is_some_and(|it| self.now_millis() < it.until_millis);
+        let done = match (by_marker, is_locked) {
+            (true, _) => self.mark(sealed.seal.key.clone(), Some(sealed.version.0)).await.map(|_| true),
+            (false, true) => Ok(false),
+            (false, false) => self.remove(&[&sealed]).await,
+        };
+        let is_kept = |text: &str| text.ends_with("[PV-HELD]") || text.ends_with("[PV-RETAINED]");
+        match done {
+            Err(error) if *error.code() == S3ErrorCode::PreconditionFailed || error.message().is_some_and(is_kept) => {
+                Ok(false)
+            }
+            done => done,
+        }
+    }
+
+    pub(super) async fn get_bucket_lifecycle_configuration(
+        &self,
+        input: dto::GetBucketLifecycleConfigurationInput,
+    ) -> S3Result<dto::GetBucketLifecycleConfigurationOutput> {
+        let all: Option<dto::BucketLifecycleConfiguration> = setting(&self.bucket(&input.bucket).await?, LIFECYCLE)?;
+        let rules = Some(all.ok_or_else(|| s3_error!(NoSuchLifecycleConfiguration))?.rules);
+        Ok(dto::GetBucketLifecycleConfigurationOutput { rules, ..Default::default() })
+    }
+
+    pub(super) async fn put_bucket_lifecycle_configuration(
+        &self,
+        input: dto::PutBucketLifecycleConfigurationInput,
+    ) -> S3Result<dto::PutBucketLifecycleConfigurationOutput> {
+        let (mut all, mut ids) = (input.lifecycle_configuration.unwrap_or_default(), BTreeSet::new());
+        if !(1..=RULES_MAX).contains(&all.rules.len()) {
+            return Err(s3_error!(MalformedXML, "there are 1 to {RULES_MAX} rules"));
+        }
+        for rule in &mut all.rules {
+            check(rule)?;
+            if !ids.insert(rule.id.get_or_insert_with(|| format!("{:016x}", self.client().env().random())).clone()) {
+                return Err(s3_error!(InvalidArgument, "each rule has an ID of its own"));
+            }
+        }
+        self.set(&input.bucket, LIFECYCLE, Some(&all)).await.map(|()| Default::default())
+    }
+
+    pub(super) async fn delete_bucket_lifecycle(
+        &self,
+        input: dto::DeleteBucketLifecycleInput,
+    ) -> S3Result<dto::DeleteBucketLifecycleOutput> {
+        self.set::<dto::BucketLifecycleConfiguration>(&input.bucket, LIFECYCLE, None).await.map(|()| Default::default())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use s3s::xml::{Deserialize, Deserializer};
+
+    use super::*;
+
+    /// The first day on which these rules want a version of `name` gone that was stored at noon of day 0.
+    fn first_day(rule: &str, name: &str, age: Age) -> Option<u64> {
+        let text =
+            format!("<LifecycleConfiguration><Rule><Status>Enabled</Status>{rule}</Rule></LifecycleConfiguration>");
+        let all =
+            dto::BucketLifecycleConfiguration::deserialize(&mut Deserializer::new(text.as_bytes())).expect("rules");
+        let rule = (all.rules[0].clone(), Filter::of(&all.rules[0]));
+        let tags = Tags::from([("kind".to_owned(), "log".to_owned())]);
+        let facts = Facts { name, size_bytes: 100, tags, stored_millis: DAY_MILLIS / 2, age };
+        (0..100).find(|day| is_due(&rule, &facts, day * DAY_MILLIS))
+    }
+
+    #[test]
+    fn a_version_is_due_at_the_midnight_behind_its_days_if_the_filter_picks_it() {
+        let days = |filter: &str| format!("<Filter>{filter}</Filter><Expiration><Days>3</Days></Expiration>");
+        let tag = |value: &str| {
+            days(&format!("<And><Prefix>a/</Prefix><Tag><Key>kind</Key><Value>{value}</Value></Tag></And>"))
+        };
+        assert_eq!(first_day(&tag("log"), "a/b", Age::Current), Some(4));
+        assert_eq!(first_day(&tag("log"), "b/b", Age::Current), None);
+        assert_eq!(first_day(&tag("image"), "a/b", Age::Current), None);
+        assert_eq!(first_day(&days("<ObjectSizeGreaterThan>100</ObjectSizeGreaterThan>"), "a", Age::Current), None);
+        let older = |newer| Age::Noncurrent { since_millis: 10 * DAY_MILLIS + 1, newer };
+        assert_eq!(first_day(&days(""), "a", older(0)), None);
+        let keep_two = "<NoncurrentVersionExpiration><NoncurrentDays>5</NoncurrentDays>\
+                        <NewerNoncurrentVersions>2</NewerNoncurrentVersions></NoncurrentVersionExpiration>";
+        assert_eq!([Age::Current, older(1), older(2)].map(|age| first_day(keep_two, "a", age)), [None, None, Some(16)]);
+        let markers = "<Expiration><ExpiredObjectDeleteMarker>true</ExpiredObjectDeleteMarker></Expiration>";
+        assert_eq!([Age::Current, Age::LoneMarker].map(|age| first_day(markers, "a", age)), [None, Some(0)]);
+    }
+}
