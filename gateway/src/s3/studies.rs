@@ -22,8 +22,8 @@ const WINDOWS_MAX: usize = 8;
 /// Rows read at once where only the names of series are wanted.
 const ROWS_OF_SERIES: usize = 32;
 /// After so many questions a page ends early, as S3 allows. Each study that is opened takes one, and a record in the audit log: some
-/// seconds together.
-const QUESTIONS_MAX: usize = 200;
+/// seconds together between far sites.
+const QUESTIONS_MAX: usize = 64;
 
 /// A page of a listing.
 #[derive(Debug)]
