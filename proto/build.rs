@@ -16,7 +16,8 @@ const FILES: [&str; 5] = [
 const EDITED: [&str; 9] =
     ["Policy", "Oidc", "Grant", "KeyPair", "BucketGrant", "TenantPolicy", "RetentionRule", "Report", "ReportRecord"];
 /// Their fields that came after version 3 of commands.
-const LATER: &[&str] = &["TenantPolicy.trash_bytes_max", "TenantPolicy.cold_after_s", "TenantPolicy.cold_profile"];
+const LATER: &[&str] =
+    &["Policy.format", "TenantPolicy.trash_bytes_max", "TenantPolicy.cold_after_s", "TenantPolicy.cold_profile"];
 
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo:rerun-if-changed=pacsvault");

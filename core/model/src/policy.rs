@@ -217,12 +217,16 @@ impl Policy {
     /// The same as the next version.
     #[must_use]
     pub fn next(&self) -> Self {
-        Self(v1::Policy { version: self.0.version.saturating_add(1), ..self.0.clone() })
+        let format = Some(self.commands_version()).filter(|format| *format >= BUCKETS_VERSION);
+        Self(v1::Policy { version: self.0.version.saturating_add(1), format, ..self.0.clone() })
     }
 
     /// The version of commands that is needed to read all that it says.
     pub fn commands_version(&self) -> u32 {
-        if !self.0.key_pairs.is_empty() || self.0.revoked.iter().any(|subject| kind_of(subject) == S3) {
+        if self.0.format.is_some()
+            || !self.0.key_pairs.is_empty()
+            || self.0.revoked.iter().any(|subject| kind_of(subject) == S3)
+        {
             return BUCKETS_VERSION;
         }
         let is_new = self.0.tenants.iter().any(|own| own.trash_bytes_max.is_some());

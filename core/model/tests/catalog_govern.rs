@@ -293,3 +293,16 @@ fn an_approved_purge_takes_nothing_that_was_deleted_after_it_was_asked_for() {
     by(&mut replica, "user/bob", approve);
     assert!(!may_be_swept(&replica, 1));
 }
+
+#[test]
+fn a_program_that_does_not_know_key_pairs_cannot_drop_them() {
+    let mut replica = governed(v1::TenantPolicy::default());
+    let (name, id, sealed_secret, tenant) = ("pacs".into(), "ABC".into(), "00".into(), "main".into());
+    let key_pairs = vec![v1::KeyPair { name, id, sealed_secret, tenant, grants: Vec::new() }];
+    done(&mut replica, set(v1::Policy { key_pairs, ..policy(1, v1::TenantPolicy::default()) }));
+    let stored = pacsvault_model::catalog::govern::access::policy(&replica.state).unwrap().message().clone();
+    let without = v1::Policy { key_pairs: Vec::new(), ..stored };
+    let as_older = set(v1::Policy { format: None, ..without.clone() });
+    assert!(matches!(replica.refused(START, as_older.into()), Rejection::NotAllowed(_)));
+    done(&mut replica, set(without));
+}

@@ -76,6 +76,12 @@ impl Machine {
                 Rejection::NotAllowed("the policy has changed meanwhile: make this change anew".to_owned()).into()
             );
         }
+        if let Some(format) = old.message().format.filter(|format| asked.message().format < Some(*format)) {
+            let text = format!(
+                "the policy lacks `format = {format}`: keep that line, or upgrade the program, which drops what it does not know"
+            );
+            return Err(Rejection::NotAllowed(text).into());
+        }
         let layout = self.initialised()?;
         super::tier::check_profiles(&new, &layout)?;
         let mut members = layout.nodes.values().filter(|node| node.state != NodeState::Removed);
