@@ -218,6 +218,7 @@ fn event(record: &Record, of_study: bool) -> (char, Coded, Option<Coded>) {
     match record.action.as_str() {
         "read-audit" => ('R', (110_101, "Audit Log Used"), None),
         "emergency" => ('E', alert, Some((110_127, "Emergency Override Started"))),
+        "bypass-governance" => ('E', alert, Some((110_132, "Use of Restricted Function"))),
         "set-policy" => ('E', alert, Some((110_129, "Security Configuration"))),
         "hold" | "release" | "retain" | "share" | "unshare" => {
             ('E', alert, Some((110_135, "Object Security Attributes Changed")))
