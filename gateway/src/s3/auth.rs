@@ -5,6 +5,7 @@
 //! - Only secrets are remembered here. The vault judges each request by its present policy, so a revocation does not wait for us.
 
 use std::{
+    borrow::Cow,
     collections::HashMap,
     sync::{Arc, Mutex, OnceLock, PoisonError},
     time::{Duration, Instant},
@@ -28,6 +29,8 @@ use crate::lobby::Pass;
 const REMEMBERED_FOR: Duration = Duration::from_secs(5);
 /// How far the date of a request may be from ours: that of S3.
 const SKEW_MILLIS_MAX: u64 = 15 * 60_000;
+/// Most headers in a query. Metadata of 2 KiB has fewer names.
+const HOISTED_MAX: usize = 2_048;
 /// What a signature of version 2 may ask for. The others are chosen by words in the query that it does not cover.
 const OF_VERSION_2: [&str; 19] = [
     "AbortMultipartUpload",
@@ -137,6 +140,38 @@ pub fn query(uri: &Uri, name: &str) -> Option<String> {
     pairs.find(|(key, _)| key == name).map(|(_, value)| value.into_owned())
 }
 
+/// The headers that a presigned URL carries in its query. Not checksums: signers put that of no content there.
+fn hoisted(uri: &Uri) -> HeaderMap {
+    const OTHERS: [&str; 10] = [
+        "algorithm",
+        "credential",
+        "date",
+        "expires",
+        "signedheaders",
+        "signature",
+        "security-token",
+        "content-sha256",
+        "checksum-",
+        "sdk-",
+    ];
+    let is_presigned = query(uri, "X-Amz-Signature").or_else(|| query(uri, "Signature")).is_some();
+    let pairs = form_urlencoded::parse(uri.query().filter(|_| is_presigned).unwrap_or_default().as_bytes());
+    let header = |(name, value): (Cow<'_, str>, Cow<'_, str>)| {
+        let name: header::HeaderName = name.parse().ok()?;
+        let rest = name.as_str().strip_prefix("x-amz-")?;
+        let is_other = OTHERS.iter().any(|other| rest.starts_with(other));
+        (!is_other).then_some(name).zip(header::HeaderValue::from_bytes(value.as_bytes()).ok())
+    };
+    pairs.filter_map(header).take(HOISTED_MAX).collect()
+}
+
+/// The request with those headers, in place of any that it has of their names. Else a lock or metadata in a link would be dropped unseen.
+pub fn with_hoisted<B>(mut request: http::Request<B>) -> http::Request<B> {
+    let hoisted = hoisted(request.uri());
+    request.headers_mut().extend(hoisted);
+    request
+}
+
 /// Refuses a request that asks for more than its signature covers. `s3s` checks what was signed, not that all was: the holder of a link for
 /// one upload could add a header, and have any object copied. The kinds of signatures are tried in the order of `s3s`.
 fn check_covered(operation: &str, uri: &Uri, headers: &HeaderMap, now_millis: u64) -> S3Result<()> {
@@ -145,19 +180,25 @@ fn check_covered(operation: &str, uri: &Uri, headers: &HeaderMap, now_millis: u6
     let signed = match query(uri, "X-Amz-Signature") {
         _ if query(uri, "Signature").is_some() => return check_version_2(operation),
         Some(_) => query(uri, "X-Amz-SignedHeaders"),
-        None if authorization.starts_with("AWS ") => {
+        None if authorization.starts_with("AWS ") && !authorization.contains("Credential=") => {
             let date = text("x-amz-date").or_else(|| text("date")).unwrap_or_default().replace("+0000", "GMT");
             let date =
                 Timestamp::parse(TimestampFormat::HttpDate, &date).map_err(|_| s3_error!(AccessDenied, "no date"))?;
             let is_fresh = millis(&date).abs_diff(now_millis) <= SKEW_MILLIS_MAX;
             return if is_fresh { check_version_2(operation) } else { Err(s3_error!(RequestTimeTooSkewed)) };
         }
-        None => authorization.split([',', ' ']).find_map(|it| it.strip_prefix("SignedHeaders=")).map(str::to_owned),
+        // With a second list, anywhere, it could not be told which one was signed.
+        None => match authorization.split("SignedHeaders=").collect::<Vec<_>>()[..] {
+            [_, list] => list.split([',', ' ']).next().map(str::to_owned),
+            _ => None,
+        },
     };
     let signed = signed.unwrap_or_default();
     // The digest of the content is part of a signature in a header, and can only refuse content otherwise.
     let counts = |name: &&str| name.starts_with("x-amz-") && *name != "x-amz-content-sha256";
-    let is_signed = |name: &&str| signed.split(';').any(|one| one.eq_ignore_ascii_case(name));
+    let hoisted = hoisted(uri);
+    let is_signed =
+        |name: &&str| signed.split(';').any(|one| one.eq_ignore_ascii_case(name)) || hoisted.contains_key(*name);
     match headers.keys().map(header::HeaderName::as_str).filter(counts).find(|name| !is_signed(name)) {
         Some(name) => Err(s3_error!(AccessDenied, "the header {name} is not signed")),
         None => Ok(()),
@@ -191,6 +232,12 @@ mod tests {
         assert!(!is_let_in("CopyObject", link, &[copy]));
         assert!(!is_let_in("CopyObject", link, &[copy, claim]));
         assert!(is_let_in("CopyObject", "/b/k", &[copy, claim]));
+        let twice = "SignedHeaders=x-amz-copy-source Credential=a, SignedHeaders=host, Signature=0";
+        assert!(!is_let_in("CopyObject", "/b/k", &[copy, ("authorization", twice)]));
+        let request = http::Request::put(format!("{link}&x-amz-tagging=a%3Db")).header("x-amz-tagging", "c=d").body(());
+        let request = with_hoisted(request.expect("a request"));
+        assert_eq!(Vec::from_iter(request.headers().values()), ["a=b"]);
+        assert!(check_covered("PutObject", request.uri(), request.headers(), 0).is_ok());
         assert!(is_let_in("PutObject", "/b/k?Signature=0", &[]));
         assert!(!is_let_in("PutObjectRetention", "/b/k?Signature=0&retention", &[]));
         let dated = |date| is_let_in("GetObject", "/b/k", &[("authorization", "AWS a:0"), ("date", date)]);

@@ -34,6 +34,8 @@ pub struct Call {
     pub signer: Option<Arc<Known>>,
     /// What comes behind its content.
     pub trailers: Option<TrailingHeaders>,
+    /// For what `s3s` does not read.
+    pub headers: Arc<http::HeaderMap>,
 }
 
 /// Answers each operation with the method of [`Call`] that has its name. All others are answered with `NotImplemented`.
@@ -107,7 +109,7 @@ impl Operations {
         let trail = Trail::current().acting(Some(Actor { door: subject_of(&known.pair), ..Actor::default() }));
         let (gateway, region, tenant) = (self.gateway.clone(), self.region.clone(), known.tenant.clone());
         let (signer, trailers) = (Some(known.clone()), request.trailing_headers.clone());
-        Ok((Call { gateway, region, tenant, signer, trailers }, trail))
+        Ok((Call { gateway, region, tenant, signer, trailers, headers: Arc::new(request.headers.clone()) }, trail))
     }
 }
 

@@ -188,7 +188,14 @@ pub async fn run(gateway: Arc<Gateway>, every: Duration) {
         let tenants = gateway.client.ask(v1::ListBucketsRequest::default()).await.told();
         for tenant in counted(tenants).map(|reply| reply.tenants).unwrap_or_default() {
             let Ok(tenant) = tenant.parse::<Tenant>() else { continue };
-            let call = Call { gateway: gateway.clone(), region: "".into(), tenant, signer: None, trailers: None };
+            let call = Call {
+                gateway: gateway.clone(),
+                region: "".into(),
+                tenant,
+                signer: None,
+                trailers: None,
+                headers: Arc::default(),
+            };
             for bucket in counted(gateway.client.buckets(&call.tenant).await.told()).unwrap_or_default() {
                 if bucket.settings.iter().any(|setting| setting.name == LIFECYCLE) {
                     counted(call.follow_rules(&bucket.name).await);

@@ -1,6 +1,6 @@
 //! The S3 door (`SPEC: Amazon S3 API Reference`). The crate `s3s` reads requests, checks signatures and writes answers.
 //!
-//! `auth` says whose request it is, and `call` carries that to the vault. `buckets`, `list`, `read`, `write`, `multipart`, `delete` and `terms`
+//! `chunks` checks the frames of bodies, `auth` says whose request it is, and `call` carries that to the vault. `buckets`, `list`, `read`, `write`, `multipart`, `delete` and `terms`
 //! are the operations. `description` is what is kept beside content. `cors` and `lifecycle` follow the settings of those names. `studies`
 //! shows studies as a bucket.
 //!
@@ -12,6 +12,7 @@
 mod auth;
 mod buckets;
 mod call;
+mod chunks;
 mod cors;
 mod delete;
 mod description;
@@ -137,7 +138,8 @@ impl Door {
         let is_form = request.method() == Method::POST && media_type.is_some_and(|it| it.starts_with(b"multipart/"));
         let busy = |_| s3_error!(SlowDown, "too many forms are being uploaded; try again, or use a presigned PUT");
         let _turn = is_form.then(|| self.forms.try_acquire()).transpose().map_err(busy)?;
-        let answered = self.service.call(request.map(s3s::Body::http_body_unsync)).await;
+        let answered =
+            self.service.call(chunks::checked(auth::with_hoisted(request)).map(s3s::Body::http_body_unsync)).await;
         Ok(answered.map_err(|_| s3_error!(InternalError))?.map(axum::body::Body::new))
     }
 }

@@ -6,7 +6,11 @@
 //! **Invariants.** The object is sealed and its parts are deleted in one step of the log. Whatever fails before, the parts stay, and any
 //! gateway can complete them.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex, PoisonError, Weak},
+    time::Duration,
+};
 
 use futures::{StreamExt, TryStreamExt, stream};
 use pacsvault_model::{
@@ -72,6 +76,16 @@ fn is_composite(algorithm: Option<Algorithm>, kind: Option<&dto::ChecksumType>) 
         (Some(Crc32 | Crc32c | Sha1 | Sha256), None | Some(dto::ChecksumType::COMPOSITE)) => Ok(true),
         _ => Err(s3_error!(InvalidRequest, "this type of checksum does not go with this algorithm")),
     }
+}
+
+/// What the completions of one upload take turns by. A client that tries again must not have its content copied twice at once.
+fn turns(upload_id: &str) -> Arc<tokio::sync::Mutex<()>> {
+    static ALL: Mutex<BTreeMap<String, Weak<tokio::sync::Mutex<()>>>> = Mutex::new(BTreeMap::new());
+    let mut all = ALL.lock().unwrap_or_else(PoisonError::into_inner);
+    all.retain(|_, turns| turns.strong_count() > 0);
+    let turns = all.get(upload_id).and_then(Weak::upgrade).unwrap_or_default();
+    all.insert(upload_id.to_owned(), Arc::downgrade(&turns));
+    turns
 }
 
 /// Only what names it.
@@ -292,15 +306,19 @@ impl Call {
 
     async fn complete(&self, input: dto::CompleteMultipartUploadInput) -> S3Result<dto::CompleteMultipartUploadOutput> {
         let key = self.key(&input.bucket, &input.key)?;
+        self.bucket_to_store(&input.bucket).await?;
+        let _turn = turns(&input.upload_id).lock_owned().await;
         let listed = input.multipart_upload.clone().and_then(|upload| upload.parts).unwrap_or_default();
         let (description, version_id) = match self.join(&key, &input, &listed).await {
             Ok(stored) => (stored.description.clone(), stored.version_id()),
             // An earlier try, whose answer was lost, may have completed it with the same parts.
             Err(error) => {
+                // As the gateway: who has stored it need not be a reader.
+                let current = Trail::current().acting(None).follow(self.current(&key)).await;
                 let etag = joined_etag(
                     listed.iter().map(|it| it.e_tag.as_ref().map_or("", |it| it.value().trim_matches('"'))),
                 );
-                let current = self.current(&key).await.ok().flatten().map(|it| (Description::of(&it), version_id(&it)));
+                let current = current.ok().flatten().map(|it| (Description::of(&it), version_id(&it)));
                 let (description, id) =
                     current.filter(|(it, _)| it.upload == input.upload_id && it.etag == etag).ok_or(error)?;
                 (description, Some(id).filter(|id| id != "null"))
@@ -326,7 +344,6 @@ impl Call {
         input: &dto::CompleteMultipartUploadInput,
         listed: &[dto::CompletedPart],
     ) -> S3Result<Stored> {
-        self.bucket_to_store(&input.bucket).await?;
         let (upload, plan) = self.upload(&input.bucket, &input.key, &input.upload_id).await?;
         let parts = chosen(listed, self.parts(&input.bucket, &upload.id, 0, usize::MAX).await?)?;
         let size_bytes: u64 = parts.iter().map(|(part, _)| part.seal.size_bytes).sum();

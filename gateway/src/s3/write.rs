@@ -349,10 +349,16 @@ impl Call {
         if input.tagging_directive.is_none_or(|it| it.as_str() != dto::TaggingDirective::REPLACE) {
             terms.tags = source.terms.tags.clone();
         }
+        let condition = |name| {
+            let parsed = self.headers.get(name).map(|value| dto::ETagCondition::parse_http_header(value.as_bytes()));
+            parsed.transpose().map_err(|_| s3_error!(InvalidArgument, "a condition is an ETag or *"))
+        };
+        let (if_match, if_none_match) = (condition(http::header::IF_MATCH)?, condition(http::header::IF_NONE_MATCH)?);
+        let expected = self.expected(&key, if_match.as_ref(), if_none_match.as_ref()).await?;
         let size_bytes = source.seal.size_bytes;
         let content = Content::of(self.read(source, 0..size_bytes)?, size_bytes);
         let content = Content { algorithm: algorithm.or(old.checksum.map(|old| old.0)), ..content };
-        let options = v1::PutOptions { terms: Some(terms), ..Default::default() };
+        let options = v1::PutOptions { expected, terms: Some(terms), upload: None };
         let stored = self.store((key, description.clone().media_type()), content, description, options).await?;
         let checksum = stored.description.checksum.as_ref();
         let result = dto::CopyObjectResult {
