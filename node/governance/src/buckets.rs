@@ -21,6 +21,14 @@ use crate::{Error, denied, guard::Asking};
 /// Whoever stores a part, or may abort its upload, must find it again.
 const SEE_UPLOADS: Need = Need::of("list", &["reader", "writer", "curator"]);
 
+/// Whether it ends or overrides a lock. Like the release of a hold, that is never taken from a node.
+pub(crate) fn loosens(kind: &Kind) -> bool {
+    match kind {
+        Kind::Amend(amend) => amend.bypass_governance || amend.kind == Some(v1::amend::Kind::LegalHold(false)),
+        other => matches!(other, Kind::Delete(_)),
+    }
+}
+
 /// What a change of a bucket needs.
 pub(crate) fn needs(kind: &Kind) -> Vec<Need> {
     match kind {

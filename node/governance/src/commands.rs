@@ -9,10 +9,10 @@ use pacsvault_model::{
         govern::{Govern, approval, keep, recovery, tier::Step},
         query,
     },
-    documents::{CORRECTION, SERIES_INDEX, correction_of, is_disposable},
+    documents::{CORRECTION, DELETE_MARKER, SERIES_INDEX, correction_of, is_disposable},
     ids::{Extent, ObjectKey, VersionNumber},
     origin::{PERSON, Principal},
-    policy::{Need, Within},
+    policy::{Need, Within, key_pair::S3, kind_of},
     wire::{Invalid, Proposal},
 };
 use pacsvault_ports::peer::{Fault, Reply, Request, rejected};
@@ -33,7 +33,11 @@ enum Source {
 }
 
 fn source(command: &Command) -> Source {
-    let Command::Govern(govern) = command else { return Source::Anybody };
+    let govern = match command {
+        Command::Govern(govern) => govern,
+        Command::Bucket(change) if buckets::loosens(&change.kind) => return Source::AtLeader,
+        _ => return Source::Anybody,
+    };
     match **govern {
         Govern::Record(_) | Govern::Retain { .. } | Govern::Hold(..) | Govern::Emergency(..) => Source::Node,
         Govern::Report(_) => Source::Anybody,
@@ -68,7 +72,9 @@ impl Asking<'_> {
         if has(Source::Nobody) || (at_leader && from_node) || (has(Source::Node) && !is_forwarded) {
             return Err(denied(format!("{} may not propose this", self.caller)));
         }
-        if at_leader && matches!(self.caller, Principal::Gateway(_)) && self.asker.person.is_none() {
+        let is_of_key_pair = self.asker.door.as_deref().is_some_and(|door| kind_of(door) == S3)
+            && proposal.iter().all(|command| matches!(command, Command::Bucket(_)));
+        if at_leader && matches!(self.caller, Principal::Gateway(_)) && self.asker.person.is_none() && !is_of_key_pair {
             return Err(denied(
                 "this needs a person, or an operator's certificate: a gateway's lies on an exposed machine",
             ));
@@ -126,6 +132,9 @@ impl Asking<'_> {
         let need = match command {
             Command::Seal(seal) => (self.to_seal(seal), Some(Extent::of(&seal.key))),
             Command::Stage(stage) => (self.to_seal(&stage.seal), Some(Extent::of(&stage.seal.key))),
+            Command::Put(put) if put.seal.media_type == DELETE_MARKER => {
+                (Need::DELETE, Some(Extent::of(&put.seal.key)))
+            }
             Command::Put(put) => (Need::STORE, Some(Extent::of(&put.seal.key))),
             Command::Bucket(change) => {
                 needs.extend(buckets::needs(&change.kind).into_iter().map(|need| (need, Some(change.extent.clone()))));

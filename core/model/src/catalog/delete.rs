@@ -11,7 +11,7 @@ use super::keys;
 use super::machine::{At, Machine, Stop};
 use super::query::read_object;
 use super::view::{Overlay, View};
-use crate::ids::{InstanceId, ObjectKey, PlacementId, StripeIndex, VersionNumber};
+use crate::ids::{Extent, InstanceId, ObjectKey, PlacementId, StripeIndex, VersionNumber};
 use crate::wire::{fixed, frame, open, required, v1};
 
 /// Versions read at once.
@@ -48,7 +48,7 @@ impl Machine {
             return Ok(Outcome::Deleted { versions: Vec::new(), index: at.index });
         }
         let versions = doomed.iter().map(|record| VersionNumber(record.version)).collect();
-        self.allow_discarding(overlay, at, key, &doomed)?;
+        self.allow_discarding(overlay, at, (key, &Extent::all(&key.tenant)), &doomed)?;
         self.discard(overlay, at, key, doomed)?;
         let current = successor(&object, kept);
         if let Some(record) = &current {

@@ -23,7 +23,7 @@ use super::machine::{At, Machine, Stop};
 use super::query::{by_instance, read_object, read_version, resolve};
 use super::shared::set_apart;
 use super::view::{Overlay, View};
-use crate::documents::is_disposable;
+use crate::documents::{DELETE_MARKER, is_disposable};
 use crate::encryption::{content_bytes, generation};
 use crate::ids::{
     InstanceId, ObjectKey, PlacementId, ProfileName, ShardIndex, StripeIndex, VersionNumber, VolumeId, WallMillis,
@@ -157,6 +157,8 @@ impl Machine {
         if let Some(same) = same_content(overlay, seal, object.live.as_ref())?
             // Nothing keeps a disposable record, so it stands for no other.
             && !(self.is_governed() && is_disposable(&same.seal.media_type) && !is_disposable(&seal.media_type))
+            // A delete marker has the content of an empty file.
+            && !(self.has_buckets() && same.seal.media_type == DELETE_MARKER)
             && let Some(same) = self.still_true(&layout, same, seal.strict, promise, &worth.survives)
         {
             crate::sometimes!("recovery: put deduplicated by its content");

@@ -194,7 +194,8 @@ impl Machine {
         let worth = self.worth(&layout, seal, promise);
         let sealed = SealedInstance { terms, ..next_version(&layout, at, seal, &object, (promise, worth))? };
         let doomed = replaced(overlay, (&name, &object), versioning)?;
-        self.allow_discarding(overlay, at, &seal.key, &doomed)?;
+        // Counted by bucket: a writer must not be able to stop all deleting in its tenant.
+        self.allow_discarding(overlay, at, (&seal.key, &extent), &doomed)?;
 
         self.store_sealed(overlay, at, &name, object, &sealed)?;
         self.discard(overlay, at, &seal.key, doomed)?;

@@ -10,8 +10,8 @@
 use super::bucket::{self, existing, is_marker, key_in, not_allowed};
 use super::log::Event;
 use super::rows::{Table, within};
+use super::state;
 use super::trash::{VERSIONS_AT_ONCE, is_trashed};
-use super::{BUCKETS_VERSION, state};
 use crate::catalog::machine::{At, Machine, Stop};
 use crate::catalog::query::{read_object, read_version};
 use crate::catalog::{Error, Overlay, Rejection, Seal, View, keys};
@@ -140,8 +140,7 @@ pub(super) fn forget_expired(overlay: &mut Overlay<'_>) -> Result<(), Error> {
 impl Machine {
     /// The terms of what is sealed through another door than S3: the default of a bucket holds there, too.
     pub(in crate::catalog) fn plain_terms(&self, view: &dyn View, at: At<'_>, seal: &Seal) -> Result<v1::Terms, Stop> {
-        let has_buckets = self.layout.as_ref().is_some_and(|layout| layout.format >= BUCKETS_VERSION);
-        match has_buckets.then(|| bucket::find(view, &Extent::of(&seal.key))).transpose()?.flatten() {
+        match self.has_buckets().then(|| bucket::find(view, &Extent::of(&seal.key))).transpose()?.flatten() {
             Some(bucket) => Ok(first_terms(&bucket, at, seal, v1::Terms::default())?),
             None => Ok(v1::Terms::default()),
         }

@@ -193,6 +193,11 @@ impl Machine {
         self.layout.as_ref().is_some_and(|layout| layout.format >= HISTORY_VERSION)
     }
 
+    /// Whether [`BUCKETS_VERSION`] is in force.
+    pub(super) fn has_buckets(&self) -> bool {
+        self.layout.as_ref().is_some_and(|layout| layout.format >= BUCKETS_VERSION)
+    }
+
     /// What `tenant` wants, with the defaults of the version in force.
     fn settings(&self, tenant: &str) -> Settings<'_> {
         self.governed.policy.settings_in(self.layout.as_ref().map_or(0, |layout| layout.format), tenant)

@@ -19,7 +19,7 @@ pub(super) enum Table {
     Policy = 2,
     /// Extent, 00, name: `HoldRecord`.
     Hold = 3,
-    /// Tenant: `BurstRecord`.
+    /// Tenant, or bucket for its overwrites: `BurstRecord`.
     Burst = 4,
     /// Digest: `RequestRecord`.
     Request = 5,

@@ -145,21 +145,31 @@ pub fn next_purge(view: &dyn View) -> Result<Option<WallMillis>, Error> {
     Ok(Trashed::within(view, Table::Ripening.key(&[]), 1)?.first().map(|one| WallMillis(one.until_millis)))
 }
 
-/// Tenants in which a burst has stopped deleting.
-pub fn stopped(view: &dyn View) -> Result<Vec<Tenant>, Error> {
-    let mut tenants = Vec::new();
-    for (key, value) in within(view, Table::Burst.key(&[]), usize::MAX)? {
+/// The tenants and buckets within `start` that a burst has stopped.
+fn stopped_within(view: &dyn View, start: Vec<u8>) -> Result<Vec<Extent>, Error> {
+    let mut all = Vec::new();
+    for (key, value) in within(view, start, usize::MAX)? {
         if open::<v1::BurstRecord>("burst", &value)?.stopped {
-            tenants.push(extent(&key[2..])?.tenant);
+            all.push(extent(&key[2..])?);
         }
     }
+    Ok(all)
+}
+
+/// Tenants in which a burst has stopped deleting, or overwriting in a bucket.
+pub fn stopped(view: &dyn View) -> Result<Vec<Tenant>, Error> {
+    let mut tenants = Vec::from_iter(stopped_within(view, Table::Burst.key(&[]))?.into_iter().map(|it| it.tenant));
+    tenants.dedup();
     Ok(tenants)
 }
 
-/// The deletions of a tenant that was not stopped.
-fn running(view: &dyn View, tenant: &Tenant) -> Result<v1::BurstRecord, Stop> {
-    let burst: v1::BurstRecord = read(view, &Table::Burst.of(&Extent::all(tenant)))?.unwrap_or_default();
-    if burst.stopped { Err(Rejection::Stopped(tenant.to_string()).into()) } else { Ok(burst) }
+/// The deletions of a tenant, or the overwrites of a bucket, if neither it nor its tenant was stopped.
+fn running(view: &dyn View, extent: &Extent) -> Result<v1::BurstRecord, Stop> {
+    if extent.collection.is_some() {
+        running(view, &Extent::all(&extent.tenant))?;
+    }
+    let burst: v1::BurstRecord = read(view, &Table::Burst.of(extent))?.unwrap_or_default();
+    if burst.stopped { Err(Rejection::Stopped(extent.tenant.to_string()).into()) } else { Ok(burst) }
 }
 
 /// Every record of a study or bucket, deleted and replaced ones too, with its row.
@@ -215,12 +225,12 @@ pub(super) fn note_replaced(overlay: &mut Overlay<'_>, extent: &Extent, instance
 }
 
 impl Machine {
-    /// Refuses to delete these live versions of `key`, or counts them as deleted. Refuses before it changes anything.
+    /// Refuses to delete these live versions of `key`, or counts them as deleted in a tenant or bucket. Refuses before it changes anything.
     pub(in crate::catalog) fn allow_discarding(
         &mut self,
         overlay: &mut Overlay<'_>,
         at: At<'_>,
-        key: &ObjectKey,
+        (key, counted_in): (&ObjectKey, &Extent),
         doomed: &[v1::StoredVersion],
     ) -> Result<(), Stop> {
         doomed.iter().try_for_each(|record| lock::check_unlocked(overlay, at, key, record))?;
@@ -229,7 +239,7 @@ impl Machine {
             self.check_free(overlay, &Extent::of(key))?;
             self.check_room(overlay, &key.tenant)?;
             self.check_approved(at, key.tenant.as_str())?;
-            self.count_deletions(overlay, at, &key.tenant, count)?;
+            self.count_deletions(overlay, at, counted_in, count)?;
             keep::note_shrunk(overlay, at, &Extent::of(key))?;
         }
         Ok(())
@@ -274,11 +284,11 @@ impl Machine {
         &mut self,
         overlay: &mut Overlay<'_>,
         at: At<'_>,
-        tenant: &Tenant,
+        extent: &Extent,
         count: u64,
     ) -> Result<(), Stop> {
-        let (mut burst, hour) = (running(overlay, tenant)?, at.time.0 / HOUR_MILLIS);
-        let settings = self.governed.policy.settings(tenant.as_str());
+        let (mut burst, hour) = (running(overlay, extent)?, at.time.0 / HOUR_MILLIS);
+        let settings = self.governed.policy.settings(extent.tenant.as_str());
         let limit = settings.deletions_per_hour_max;
         if limit == 0 || (at.asked_by.is_some() && settings.second_person) {
             return Ok(());
@@ -290,22 +300,18 @@ impl Machine {
         burst.count += count;
         burst.stopped =
             burst.count + (burst.before * (HOUR_MILLIS - at.time.0 % HOUR_MILLIS)).div_ceil(HOUR_MILLIS) >= limit;
-        overlay.put(Table::Burst.of(&Extent::all(tenant)), frame(&burst));
+        overlay.put(Table::Burst.of(extent), frame(&burst));
         if burst.stopped {
-            self.append(
-                overlay,
-                at,
-                Event::new("stop-deleting", Some(Extent::all(tenant)), format!("{limit} in an hour")),
-            );
+            self.append(overlay, at, Event::new("stop-deleting", Some(extent.clone()), format!("{limit} in an hour")));
         }
         Ok(())
     }
 
     pub(super) fn resume(&mut self, overlay: &mut Overlay<'_>, at: At<'_>, tenant: &Tenant) -> Result<(), Error> {
         // Else a burst could be kept from ever being noticed.
-        if stopped(overlay)?.contains(tenant) {
-            overlay.delete(Table::Burst.of(&Extent::all(tenant)));
-            self.append(overlay, at, Event::new("resume-deleting", Some(Extent::all(tenant)), ""));
+        for extent in stopped_within(overlay, Table::Burst.of(&Extent::all(tenant)))? {
+            overlay.delete(Table::Burst.of(&extent));
+            self.append(overlay, at, Event::new("resume-deleting", Some(extent), ""));
         }
         Ok(())
     }
@@ -346,7 +352,7 @@ impl Machine {
     }
 
     fn check_purge(&self, view: &dyn View, extent: &Extent) -> Result<(), Stop> {
-        running(view, &extent.tenant)?;
+        running(view, extent)?;
         self.check_free(view, extent)
     }
 
