@@ -68,18 +68,20 @@ pub async fn list(
 
 /// A study by its UID; or an instance by `SERIES 00 INSTANCE`, with its record. These texts sort as the catalog does.
 type Row<T> = (String, Option<T>);
+/// Some rows, and whether they are the last.
+type Rows<T> = (Vec<Row<T>>, bool);
 
 /// What a listing reads.
 trait Catalog {
     type Record: Clone;
 
-    /// Rows of `study`, or the studies, at or behind `from`, and whether they are the last. If not, there is at least one.
+    /// Rows of `study`, or the studies, at or behind `from`: at least one, unless they are the last.
     fn rows(
         &self,
         study: Option<&Uid>,
         from: &str,
         rows_max: usize,
-    ) -> impl Future<Output = Result<(Vec<Row<Self::Record>>, bool), Fault>> + Send;
+    ) -> impl Future<Output = Result<Rows<Self::Record>, Fault>> + Send;
 }
 
 struct Vault<'a> {
@@ -90,12 +92,7 @@ struct Vault<'a> {
 impl Catalog for Vault<'_> {
     type Record = SealedInstance;
 
-    async fn rows(
-        &self,
-        study: Option<&Uid>,
-        from: &str,
-        rows_max: usize,
-    ) -> Result<(Vec<Row<SealedInstance>>, bool), Fault> {
+    async fn rows(&self, study: Option<&Uid>, from: &str, rows_max: usize) -> Result<Rows<SealedInstance>, Fault> {
         let scope = study.cloned().map_or(Scope::Studies, Scope::Study);
         let (tenant, page_token) = (self.tenant.clone(), token_from(self.tenant, &scope, from));
         let mut list = List { tenant, scope, page_token, rows_max, freshness: Freshness::Linearizable };
@@ -302,7 +299,7 @@ mod tests {
     impl Catalog for &Stored {
         type Record = ();
 
-        async fn rows(&self, study: Option<&Uid>, from: &str, rows_max: usize) -> Result<(Vec<Row<()>>, bool), Fault> {
+        async fn rows(&self, study: Option<&Uid>, from: &str, rows_max: usize) -> Result<Rows<()>, Fault> {
             let row = |[own, series, instance]: &[String; 3]| match study {
                 None => Some((own.clone(), None)),
                 Some(study) => (study.as_str() == own).then(|| (format!("{series}\0{instance}"), Some(()))),
