@@ -1,6 +1,7 @@
 //! ListObjects, ListObjectsV2 and ListObjectVersions.
 //!
-//! **Invariants.** A page is full unless it is the last, and is called truncated only if something follows.
+//! **Invariants.** A page of a bucket is full unless it is the last, and is called truncated only if something follows. One of studies
+//! may be short.
 
 use base64::{Engine, prelude::BASE64_URL_SAFE_NO_PAD};
 use pacsvault_client::buckets::Listed;
