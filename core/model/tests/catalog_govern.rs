@@ -1,4 +1,4 @@
-//! Holds, dates, the trash, the second person and the audit log, in `apply`.
+//! Holds, dates, the trash, the second person and the audit log, in `apply`; and what the policy lets key pairs do.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 mod catalog_support;
@@ -7,13 +7,13 @@ use catalog_support::{
     ALL, Replica, START, encryption, instance, key, origin, seal, spare, stage, upgrade, upgrade_to, volume,
 };
 use pacsvault_model::audit::{Tree, leaf_hash};
-use pacsvault_model::catalog::govern::{self, Accessed, Govern, access, approval, log, trash};
+use pacsvault_model::catalog::govern::{self, Accessed, Govern, access, approval, log, past::Point, trash};
 use pacsvault_model::catalog::query::{by_instance, groups, lookup};
 use pacsvault_model::catalog::staged::{Settle, Verdict};
 use pacsvault_model::catalog::{COMMANDS_VERSION, Command, Outcome, Rejection, Relocate, Replace, Seal};
 use pacsvault_model::ids::{Extent, LogIndex, ShardIndex, StripeIndex, VersionNumber, WallMillis};
 use pacsvault_model::origin::Origin;
-use pacsvault_model::policy::Policy;
+use pacsvault_model::policy::{Asker, Denial, Need, Policy, Within};
 use pacsvault_model::wire::{Proposal, raw, v1};
 
 const KEY: &str = "main/1.2/1.3/1.4";
@@ -210,7 +210,8 @@ fn an_approval_is_another_persons_once_and_within_a_day() {
 fn custody_has_every_step_and_erasure_takes_all_keys_but_no_record() {
     // Replicas of two releases must write the same bytes for these commands.
     assert_eq!(custody_and_erasure(3), "4982d6bab0656e3597d235ff1cfce2d32638d3e9f67cfa40b64abb500fffad4f");
-    custody_and_erasure(4);
+    assert_eq!(custody_and_erasure(4), "2a968c52146ba4f4463f868367888fe6b35961aaa0a757fab1543fbca078d3d2");
+    custody_and_erasure(COMMANDS_VERSION);
 }
 
 /// Answers the digest of the state at the end.
@@ -305,4 +306,104 @@ fn a_program_that_does_not_know_key_pairs_cannot_drop_them() {
     let as_older = set(v1::Policy { format: None, ..without.clone() });
     assert!(matches!(replica.refused(START, as_older.into()), Rejection::NotAllowed(_)));
     done(&mut replica, set(without));
+}
+
+#[test]
+fn until_version_5_is_in_force_a_bucket_is_written_as_the_release_before_does() {
+    const OBJECT: &str = "main/@plans/a/b";
+    let (mut replica, plans) = (governed_in(4, v1::TenantPolicy::default()), Extent::of(&key(OBJECT)));
+    // Version 5 gives a meaning to this name, and to the second media type.
+    let part = "main/@plans/.pacsvault/uploads/0/00001";
+    let types = ["text/plain", "application/vnd.pacsvault.delete-marker", "application/vnd.pacsvault.part"];
+    let writes = [OBJECT, part].into_iter().flat_map(|name| types.map(|media_type| (name, media_type)));
+    for ((name, media_type), number) in writes.zip(10..) {
+        let new = seal(name, &(number / 2).to_string(), instance(START, number));
+        replica.sealed(START + number, Seal { media_type: media_type.into(), ..new });
+    }
+    let replaces = instance(START, 10);
+    let anew = Seal { encryption: encryption(&key(OBJECT), replaces), ..seal(OBJECT, "5", instance(START, 20)) };
+    let seal = Seal { media_type: types[0].into(), ..anew };
+    let all = |name| Command::Delete { key: key(name), version: None };
+    let history = [
+        Command::Replace(Box::new(Replace { seal, version: VersionNumber(1), replaces })),
+        Govern::Revert(key(OBJECT), Point::Version(VersionNumber(1))).into(),
+        all(OBJECT),
+        all(part),
+        Govern::Restore(plans.clone()).into(),
+        all(part),
+        Govern::Purge(plans.clone()).into(),
+        all(OBJECT),
+        Govern::Revert(key(OBJECT), Point::Time(WallMillis(START + 50))).into(),
+        Command::Delete { key: key(OBJECT), version: Some(VersionNumber(1)) },
+        stage("main/@plans/staged", instance(START, 21)),
+        Govern::Hold(plans, "case".into(), raw(&[])).into(),
+    ];
+    for (command, second) in history.into_iter().zip(1..) {
+        let outcome = replica.one(START + second * 1_000, command);
+        assert!(!matches!(outcome, Outcome::Rejected(_)), "step {second}: {outcome:?}");
+    }
+    replica.refused(START, all(OBJECT));
+    tick(&mut replica, 31, 31);
+    assert_eq!(
+        replica.machine.digest().to_string(),
+        "7e54b54da122eaf3726535620d363f62887839032d722f229ac24080e7ddcb74"
+    );
+}
+
+/// The first policy, with the key pair `pacs` of the tenant `main`.
+fn with_key_pair(grants: &[(&str, &str)]) -> v1::Policy {
+    let grant = |&(bucket, role): &(&str, &str)| v1::BucketGrant { bucket: bucket.into(), roles: vec![role.into()] };
+    let (name, id, sealed_secret, tenant) = ("pacs".into(), "AKID".into(), "00".into(), "main".into());
+    let pair = v1::KeyPair { name, id, sealed_secret, tenant, grants: grants.iter().map(grant).collect() };
+    v1::Policy { key_pairs: vec![pair], ..Policy::first().message().clone() }
+}
+
+fn decide(policy: &v1::Policy, door: &str, need: Need, extent: &str) -> Result<(), Denial> {
+    let (policy, extent) = (Policy::try_from(policy.clone()).expect("sound"), extent.parse::<Extent>().ok());
+    let door = Some(door.to_owned()).filter(|door| !door.is_empty());
+    let asker = Asker { principal: "gateway/main".parse().expect("a principal"), door, person: None };
+    policy.decide(&asker, need, extent.as_ref().map_or(Within::Cluster, Within::of))
+}
+
+#[test]
+fn a_key_pair_has_its_roles_in_its_buckets_and_nowhere_else() {
+    let policy = with_key_pair(&[("*", "reader"), ("pacs-*", "writer"), ("old", "curator"), ("old", "operator")]);
+    let needs = [Need::READ, Need::STORE, Need::DELETE, Need::BYPASS_GOVERNANCE, Need::CONTROL, Need::AUDIT];
+    for (extent, allowed) in [
+        ("main/@other", "r....."),
+        ("main/@pacs-1", "rw...."),
+        ("main/@pacs", "r....."),
+        ("main/@old", "r.db.."),
+        ("main/@older", "r....."),
+        ("main/@studies", "......"),
+        ("main/1.2", "......"),
+        ("main", "......"),
+        ("lab/@old", "......"),
+        ("", "......"),
+    ] {
+        let told = needs.map(|need| decide(&policy, "s3/pacs", need, extent).is_ok());
+        assert!(told.into_iter().eq(allowed.chars().map(|mark| mark != '.')), "{extent}: {told:?}");
+    }
+    for door in ["s3/unknown", "ae/pacs", ""] {
+        assert!(decide(&policy, door, Need::BYPASS_GOVERNANCE, "main/@old").is_err(), "{door}");
+    }
+}
+
+#[test]
+fn studies_are_only_read_and_only_by_a_grant_that_names_them() {
+    let policy = with_key_pair(&[("studies", "reader"), ("stud*", "writer"), ("*", "curator")]);
+    let told = [Need::READ, Need::STORE, Need::DELETE].map(|need| decide(&policy, "s3/pacs", need, "main/1.2"));
+    assert_eq!(told.map(|it| it.is_ok()), [true, false, false]);
+    assert!(Policy::try_from(with_key_pair(&[("studies", "writer")])).is_err());
+}
+
+#[test]
+fn a_key_pair_may_no_more_than_its_gateway_and_nothing_once_it_is_revoked() {
+    let mut policy = with_key_pair(&[("*", "reader"), ("*", "writer"), ("*", "operator")]);
+    policy.grants.iter_mut().filter(|grant| grant.to == "gateway/*").for_each(|grant| grant.roles.truncate(1));
+    let may = |policy: &v1::Policy, need| decide(policy, "s3/pacs", need, "main/@old").is_ok();
+    assert_eq!([Need::READ, Need::STORE, Need::BYPASS_GOVERNANCE].map(|it| may(&policy, it)), [true, false, false]);
+    for revoked in ["s3/pacs", "s3/*", "gateway/main"] {
+        assert!(!may(&v1::Policy { revoked: vec![revoked.into()], ..policy.clone() }, Need::READ), "{revoked}");
+    }
 }

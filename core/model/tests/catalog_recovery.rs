@@ -48,7 +48,13 @@ fn begin(old: &Replica) -> Step {
 }
 
 fn backdate() -> Step {
-    Step::Backdate(vec![Stored { key: key(KEY), version: VersionNumber(3), time: WallMillis(7), origin: origin() }])
+    Step::Backdate(vec![Stored {
+        key: key(KEY),
+        version: VersionNumber(3),
+        time: WallMillis(7),
+        origin: origin(),
+        terms: None,
+    }])
 }
 
 #[test]

@@ -157,8 +157,8 @@ impl Machine {
         if let Some(same) = same_content(overlay, seal, object.live.as_ref())?
             // Nothing keeps a disposable record, so it stands for no other.
             && !(self.is_governed() && is_disposable(&same.seal.media_type) && !is_disposable(&seal.media_type))
-            // A delete marker has the content of an empty file.
-            && !(self.has_buckets() && same.seal.media_type == DELETE_MARKER)
+            // A delete marker is empty, and no empty object.
+            && !(self.has_buckets() && (same.seal.media_type == DELETE_MARKER) != (seal.media_type == DELETE_MARKER))
             && let Some(same) = self.still_true(&layout, same, seal.strict, promise, &worth.survives)
         {
             crate::sometimes!("recovery: put deduplicated by its content");

@@ -29,10 +29,14 @@ impl From<Step> for v1::Recover {
                     version: it.version.0,
                     time_millis: it.time.0,
                     origin: Some((&it.origin).into()),
+                    terms: it.terms,
                 };
                 Kind::Backdate(recover::Backdate { versions: all.into_iter().map(one).collect() })
             }
             Step::Report(_, record) => Kind::Report(record),
+            Step::Bucket(extent, record) => {
+                Kind::Bucket(recover::Bucket { extent: extent.to_string(), record: Some(record) })
+            }
             Step::End(policy) => Kind::End(policy.message().clone()),
         };
         Self { step: Some(step) }
@@ -57,11 +61,13 @@ impl TryFrom<v1::Recover> for Step {
             Kind::Backdate(it) => {
                 let one = |it: recover::Stored| {
                     let (version, time) = (VersionNumber(it.version), WallMillis(it.time_millis));
-                    Ok(Stored { key: parse("key", it.key)?, version, time, origin: parse("origin", it.origin)? })
+                    let (key, origin) = (parse("key", it.key)?, parse("origin", it.origin)?);
+                    Ok(Stored { key, version, time, origin, terms: it.terms })
                 };
                 Self::Backdate(it.versions.into_iter().map(one).collect::<Parsed<_>>()?)
             }
             Kind::Report(record) => Self::Report(parse("last", record.last.clone())?, record),
+            Kind::Bucket(it) => Self::Bucket(text("extent", &it.extent)?, required("record", it.record)?),
             Kind::End(policy) => Self::End(parse("end", Some(policy))?),
         })
     }

@@ -1,6 +1,8 @@
 //! A replica on a map in memory, and commands to feed it: three sites of two nodes, one volume each, profile 4+2.
 #![allow(dead_code, reason = "each test file uses its part")]
 
+pub mod buckets;
+
 use std::collections::BTreeMap;
 
 use pacsvault_model::batch::Change;

@@ -4,6 +4,7 @@
 //! - A [`Put`] judges its condition, deletes what it replaces and makes its version in one step, or does none of that.
 //! - What it replaces is deleted like everything else ([`super::trash`]). Where that is refused, so is the write.
 //! - An upload ends once: with an object, or without. Its parts go in the same step, and none comes afterwards.
+//! - Of the versions of a key that are not deleted, one at most is its null version.
 //! - A bucket with Object Lock has versioning for ever.
 //!
 //! SPEC: Amazon S3 User Guide, "Retaining multiple versions of objects" and "Uploading and copying objects using multipart upload".
@@ -133,14 +134,45 @@ fn replaced(
     (name, object): (&[u8], &v1::ObjectRecord),
     versioning: v1::Versioning,
 ) -> Result<Vec<v1::StoredVersion>, Error> {
-    let is_null = |record: &v1::StoredVersion| record.terms.as_ref().is_some_and(|terms| terms.is_null);
     Ok(match (versioning, &object.live) {
         (v1::Versioning::Enabled, _) | (_, None) => Vec::new(),
         (_, Some(live)) if is_null(live) => vec![live.clone()],
-        (v1::Versioning::Suspended, _) => older_live(view, name)?.into_iter().filter(is_null).collect(),
-        // It came through another door, where every version stays.
-        (v1::Versioning::Never, _) => Vec::new(),
+        // Versions with numbers stay. Without versioning they came through another door, or a restore has put them aside.
+        (v1::Versioning::Never | v1::Versioning::Suspended, _) => {
+            older_live(view, name)?.into_iter().filter(is_null).collect()
+        }
     })
+}
+
+/// Whether S3 calls a version "null", and not by its number.
+pub(super) fn is_null(record: &v1::StoredVersion) -> bool {
+    record.terms.as_ref().is_some_and(|terms| terms.is_null)
+}
+
+/// A null version of the object with this name has come out of the trash. The current or else the newest one stays null, and the others
+/// go by their numbers.
+pub(super) fn keep_one_null(overlay: &mut Overlay<'_>, name: &[u8]) -> Result<(), Error> {
+    let is_current_null = read_object(overlay, name)?.and_then(|object| object.live).as_ref().is_some_and(is_null);
+    for record in older_live(overlay, name)?.into_iter().rev().filter(is_null).skip(usize::from(!is_current_null)) {
+        let terms = record.terms.clone().map(|terms| v1::Terms { is_null: false, ..terms });
+        let record = v1::StoredVersion { terms: terms.filter(|terms| *terms != v1::Terms::default()), ..record };
+        overlay.put(keys::version(name, VersionNumber(record.version)), frame(&record));
+    }
+    Ok(())
+}
+
+/// Takes the record of a bucket from a backup; false when it is so already.
+pub(super) fn adopt(overlay: &mut Overlay<'_>, extent: &Extent, old: &v1::BucketRecord) -> Result<bool, Stop> {
+    let name = extent.bucket().ok_or_else(|| not_allowed(format!("{extent} is no bucket")))?;
+    let mut bucket = v1::BucketRecord { created_millis: old.created_millis, ..plain(name) };
+    if old.versioning != v1::Versioning::Never as i32 {
+        set_versioning(&mut bucket, old.versioning)?;
+    }
+    old.lock.into_iter().try_for_each(|lock| lock::set(&mut bucket, lock))?;
+    old.settings.iter().try_for_each(|setting| set(&mut bucket, setting))?;
+    let is_new = read(overlay, &Table::Bucket.of(extent))?.as_ref() != Some(&bucket);
+    overlay.put(Table::Bucket.of(extent), frame(&bucket));
+    Ok(is_new)
 }
 
 fn set(bucket: &mut v1::BucketRecord, setting: &v1::BucketSetting) -> Result<(), Rejection> {
@@ -216,6 +248,10 @@ impl Machine {
         Change { extent, kind }: &Change,
     ) -> Result<Outcome, Stop> {
         self.initialised()?;
+        // The first policy sets the retention clock to whatever wall clocks say then.
+        if matches!(kind, Kind::Create(true) | Kind::Lock(_)) && self.governed.policy.message().version == 0 {
+            return Err(not_allowed("Object Lock needs a policy: `pacsvault key-pair create` makes the first").into());
+        }
         match kind {
             Kind::Create(has_lock) => {
                 self.create_bucket(overlay, at, extent, has_lock.then(v1::ObjectLock::default))?

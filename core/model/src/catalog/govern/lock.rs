@@ -11,7 +11,7 @@ use super::bucket::{self, existing, is_marker, key_in, not_allowed};
 use super::log::Event;
 use super::rows::{Table, within};
 use super::state;
-use super::trash::{VERSIONS_AT_ONCE, is_trashed};
+use super::trash::{VERSIONS_AT_ONCE, counts, is_trashed};
 use crate::catalog::machine::{At, Machine, Stop};
 use crate::catalog::query::{read_object, read_version};
 use crate::catalog::{Error, Overlay, Rejection, Seal, View, keys};
@@ -159,7 +159,7 @@ impl Machine {
             return Err(Rejection::Unsettled.into());
         }
         let name = keys::object_name(&key);
-        let is_there = |record: &v1::StoredVersion| record.deleted.is_none() && !is_marker(record);
+        let is_there = |record: &v1::StoredVersion| record.deleted.is_none() && !is_marker(record) && counts(record);
         let mut record = match read_version(overlay, &name, version)?.filter(is_there) {
             Some(record) if !is_trashed(overlay, &name, version.0)? => record,
             _ => return Err(Rejection::NotFound(format!("version {version} of {key}")).into()),

@@ -105,12 +105,8 @@ impl Govern {
     pub fn version(&self) -> u32 {
         match self {
             Self::SetPolicy(policy) => policy.commands_version(),
-            Self::Revert(..)
-            | Self::Report(_)
-            | Self::Recover(_)
-            | Self::Share(_)
-            | Self::Unshare(..)
-            | Self::Tier(..) => HISTORY_VERSION,
+            Self::Recover(step) => step.version(),
+            Self::Revert(..) | Self::Report(_) | Self::Share(_) | Self::Unshare(..) | Self::Tier(..) => HISTORY_VERSION,
             Self::Request(commands) => commands.iter().map(Command::version).fold(GOVERNANCE_VERSION, u32::max),
             Self::Record(_)
             | Self::Retain { .. }

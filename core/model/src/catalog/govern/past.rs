@@ -11,7 +11,7 @@
 use super::log::Event;
 use super::rows::{Table, extent, name, read, within};
 use super::trash::{self, Trashed};
-use super::{HISTORY_VERSION, change_state, keep, state};
+use super::{HISTORY_VERSION, bucket, change_state, keep, state};
 use crate::catalog::machine::{At, Machine, Stop};
 use crate::catalog::query::{self, CollectionRow, Page, Scope, SeriesGroup, read_object, read_version, resolve};
 use crate::catalog::{Error, Overlay, Rejection, SealedInstance, View, keys};
@@ -343,8 +343,9 @@ impl Machine {
         if is_current && deleted.is_empty() {
             return Ok(());
         }
+        let mut has_null = false;
         for one in &deleted {
-            one.take(overlay)?;
+            has_null |= bucket::is_null(&one.take(overlay)?);
             self.append(overlay, at, Event::of_version("restore", key, one.version));
         }
         if !is_current && deleted.iter().all(|one| one.version != version) {
@@ -359,6 +360,10 @@ impl Machine {
         overlay.delete(keys::version(&name, version));
         keep::note_grown(overlay, at, &Extent::of(key));
         let highest = Some(object.newest).filter(|newest| *newest > version.0);
-        Ok(self.set_current(overlay, at, key, &object, Some(v1::StoredVersion { highest, ..wanted }))?)
+        self.set_current(overlay, at, key, &object, Some(v1::StoredVersion { highest, ..wanted }))?;
+        if has_null {
+            bucket::keep_one_null(overlay, &name)?;
+        }
+        Ok(())
     }
 }

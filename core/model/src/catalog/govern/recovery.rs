@@ -14,7 +14,7 @@ use bytes::Bytes;
 use super::log::{self, Event};
 use super::report::{self, Report};
 use super::rows::{Table, read, within};
-use super::{change_state, keep};
+use super::{BUCKETS_VERSION, HISTORY_VERSION, bucket, change_state, keep, lock};
 use crate::audit::{Record, leaf_hash};
 use crate::catalog::machine::{At, Machine, Stop};
 use crate::catalog::query::{read_object, read_version};
@@ -22,7 +22,7 @@ use crate::catalog::record::Record as Live;
 use crate::catalog::{Error, Overlay, Rejection, View, keys};
 use crate::ids::{Digest, Extent, InstanceId, ObjectKey, VersionNumber, WallMillis};
 use crate::origin::Origin;
-use crate::policy::{ALL, Policy};
+use crate::policy::{ALL, Policy, key_pair::S3, kind_of};
 use crate::wire::{fixed, frame, raw, required, v1};
 
 /// Most records that a cluster may have written before: each piece of the old log moves them all.
@@ -65,8 +65,30 @@ pub enum Step {
     Backdate(Vec<Stored>),
     /// What was known of a repository or a medium, with its last report checked.
     Report(Report, v1::ReportRecord),
+    /// A bucket with its settings.
+    Bucket(Extent, v1::BucketRecord),
     /// Opens the cluster again, with this policy.
     End(Policy),
+}
+
+impl Step {
+    /// The version of commands that has brought it.
+    pub(super) fn version(&self) -> u32 {
+        match self {
+            Self::Bucket(..) => BUCKETS_VERSION,
+            Self::Backdate(all) if all.iter().any(|one| one.terms.is_some()) => BUCKETS_VERSION,
+            Self::Begin { revoked, .. } if revoked.iter().any(|subject| kind_of(subject) == S3) => BUCKETS_VERSION,
+            Self::End(policy) => policy.commands_version().max(HISTORY_VERSION),
+            Self::Begin { .. }
+            | Self::Log(_)
+            | Self::Hold { .. }
+            | Self::Dates(..)
+            | Self::Skip(..)
+            | Self::Expect(..)
+            | Self::Backdate(_)
+            | Self::Report(..) => HISTORY_VERSION,
+        }
+    }
 }
 
 /// How a version came to be.
@@ -80,6 +102,8 @@ pub struct Stored {
     pub time: WallMillis,
     /// By whom.
     pub origin: Origin,
+    /// In a bucket: its lock and tags.
+    pub terms: Option<v1::Terms>,
 }
 
 /// The recovery that is under way, or has ended.
@@ -145,6 +169,9 @@ impl Machine {
                 report::adopt(overlay, last, record)?
                     .then(|| Event::new(ACTION, None, format!("report of {kind} {name}")))
             }
+            (Step::Bucket(extent, record), Some(_)) => {
+                bucket::adopt(overlay, extent, record)?.then(|| Event::new(ACTION, Some(extent.clone()), "settings"))
+            }
             (Step::End(policy), Some(state)) => {
                 if state.inherited < state.records {
                     return Err(refused("the old audit log is not whole yet"));
@@ -173,10 +200,10 @@ impl Machine {
         self.replace_policy(overlay, at, closed)
     }
 
-    /// Sets a policy, whichever version it names.
+    /// Sets a policy, whichever version and format it names.
     fn replace_policy(&mut self, overlay: &mut Overlay<'_>, at: At<'_>, policy: v1::Policy) -> Result<(), Stop> {
-        let version = self.governed.policy.message().version;
-        self.set_policy(overlay, at, &Policy::try_from(v1::Policy { version, ..policy }).map_err(refused)?)
+        let v1::Policy { version, format, .. } = *self.governed.policy.message();
+        self.set_policy(overlay, at, &Policy::try_from(v1::Policy { version, format, ..policy }).map_err(refused)?)
     }
 
     fn inherit(
@@ -243,12 +270,15 @@ impl Machine {
     ) -> Result<Option<Event<'static>>, Stop> {
         let extent = all.first().map(|first| Extent::of(&first.key));
         let mut instances = Vec::new();
-        for Stored { key, version, time, .. } in all {
+        for Stored { key, version, time, terms, .. } in all {
             if self.staged.contains_key(key) {
                 return Err(Rejection::Unsettled.into());
             }
             if extent != Some(Extent::of(key)) || *time > at.time {
                 return Err(refused("these versions are not of one study, or not of the past: is the clock right?"));
+            }
+            if terms.as_ref().is_some_and(|terms| key.object().is_none() || terms.tags.len() > lock::TAGS_BYTES_MAX) {
+                return Err(refused("a version in a study has no terms, and none has so many tags"));
             }
             let record = read_version(overlay, &keys::object_name(key), *version)?;
             let record = record.ok_or_else(|| Rejection::NotFound(format!("version {version} of {key}")))?;
@@ -258,8 +288,11 @@ impl Machine {
         for (stored, instance) in all.iter().zip(instances) {
             let Some(mut live) = Live::live(overlay, instance)? else { continue };
             let then = (stored.time.0, Some((&stored.origin).into()));
-            if (live.message.time_millis, &live.message.origin) != (then.0, &then.1) {
+            let terms = stored.terms.clone().or_else(|| live.message.terms.clone());
+            if (live.message.time_millis, &live.message.origin, &live.message.terms) != (then.0, &then.1, &terms) {
+                terms.iter().for_each(|terms| lock::note_expiry(overlay, terms));
                 (live.message.time_millis, live.message.origin) = then;
+                live.message.terms = terms;
                 live.store(overlay);
                 count += 1;
             }

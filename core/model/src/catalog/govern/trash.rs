@@ -6,12 +6,14 @@
 //! - A trash at its bound refuses deletions, and purges nothing early: else a flood of them would push out what is to be saved.
 //! - Erasure changes no record of the audit log.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 
 use super::log::Event;
 use super::past::precedence;
 use super::rows::{Table, extent, name, read, values, within};
-use super::{change_state, keep, lock, state};
+use super::{bucket, change_state, keep, lock, state};
 use crate::catalog::machine::{At, Machine, Stop};
 use crate::catalog::query::{read_object, resolve, tenants};
 use crate::catalog::{Error, Overlay, Rejection, SealedInstance, View, keys};
@@ -215,7 +217,7 @@ pub fn visible(view: &dyn View, study: &Extent) -> Result<Vec<v1::Delete>, Error
 }
 
 /// Whether deleting it is anybody's loss.
-fn counts(record: &v1::StoredVersion) -> bool {
+pub(super) fn counts(record: &v1::StoredVersion) -> bool {
     record.seal.as_ref().is_none_or(|seal| !is_disposable(&seal.media_type))
 }
 
@@ -324,8 +326,10 @@ impl Machine {
 
     pub(super) fn restore(&mut self, overlay: &mut Overlay<'_>, at: At<'_>, extent: &Extent) -> Result<(), Stop> {
         self.check_settled(extent)?;
+        let mut with_null = BTreeSet::new();
         for one in Trashed::within(overlay, Table::Trash.of(extent), VERSIONS_AT_ONCE)? {
             let (record, name) = (one.take(overlay)?, keys::object_name(&one.key));
+            with_null.extend(bucket::is_null(&record).then(|| name.clone()));
             let object = read_object(overlay, &name)?.unwrap_or_default();
             if object.live.as_ref().is_none_or(|live| precedence(live) < precedence(&record)) {
                 if let Some(live) = &object.live {
@@ -348,7 +352,7 @@ impl Machine {
             keep::note_grown(overlay, at, &Extent::of(&one.key));
             self.append(overlay, at, Event::of_version("restore", &one.key, one.version));
         }
-        Ok(())
+        Ok(with_null.iter().try_for_each(|name| bucket::keep_one_null(overlay, name))?)
     }
 
     fn check_purge(&self, view: &dyn View, extent: &Extent) -> Result<(), Stop> {
