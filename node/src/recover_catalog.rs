@@ -34,8 +34,9 @@ use pacsvault_model::{
     catalog::{
         COMMANDS_VERSION, Command, Outcome, Seal, StripeSeal,
         command::JoinNode,
-        govern::{Govern, past::Point},
+        govern::{Govern, bucket::RESERVED, past::Point},
     },
+    documents::is_disposable,
     encryption::Salt,
     ids::{
         ClusterId, Digest, Extent, Incarnation, InstanceId, LayoutVersion, NodeId, ObjectKey, ProfileName, ShardIndex,
@@ -480,8 +481,11 @@ impl Rebuilding {
         let (mut began, now) = (WallMillis(0), wall_now().0);
         let count = found.attempts.len();
         let mut objects = found.attempts.values().filter_map(|attempt| attempt.last.as_ref());
-        if objects.any(|(_, object)| object.encryption.compressed.is_some()) {
-            // Earlier versions of commands know no such seal.
+        let mut labels = found.attempts.values().filter_map(|attempt| attempt.label.as_ref());
+        if objects.any(|(_, object)| object.encryption.compressed.is_some())
+            || labels.any(|it| it.key.object().is_some())
+        {
+            // Earlier versions of commands know no such seal, no long metadata and no delete markers.
             self.done(Command::Activate { version: COMMANDS_VERSION }).await?;
         }
         for (at, (instance, attempt)) in found.attempts.iter().enumerate() {
@@ -496,6 +500,11 @@ impl Rebuilding {
                     continue;
                 }
             };
+            // No upload comes back, so nothing would ever delete its parts.
+            if is_disposable(&seal.media_type) && seal.key.object().is_some_and(|it| it.as_str().starts_with(RESERVED))
+            {
+                continue;
+            }
             if batch.len() >= SEALS_AT_ONCE || instance.time().0.saturating_sub(began.0) > SEALED_WITHIN_MILLIS {
                 self.seal(&mut batch, &mut tally).await?;
                 began = instance.time();

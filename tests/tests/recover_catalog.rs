@@ -3,7 +3,9 @@
 use std::{path::PathBuf, process::Command};
 
 use anyhow::{Context, ensure};
+use pacsvault_coordinator::PutHeader;
 use pacsvault_harness::output;
+use pacsvault_model::{catalog::command::Attribute, documents::DELETE_MARKER};
 use pacsvault_testkit::{Bed, PATIENCE, bed::bin_dir};
 use serde_json::Value;
 
@@ -46,8 +48,18 @@ fn a_catalog_that_is_lost_everywhere_is_made_again_from_the_volumes() -> anyhow:
             output(bed.cluster.client().arg("put").arg(&note).args(["--study", "1.2.3"]))?;
             output(bed.cluster.client().arg("put").arg(&note).args(["--bucket", "backups", "--name", "2026/note"]))?;
         }
+        // As S3 writes: an empty object with all the metadata that it may have, and then a delete marker.
+        let client = bed.client(false)?;
+        for (media_type, length) in [("text/plain", 2_500), (DELETE_MARKER, 1)] {
+            let mut header = PutHeader::new("main/@backups/empty".parse()?, media_type);
+            header.attributes.push(Attribute { tag: 0x0009_1001, value: "m".repeat(length) });
+            bed.runtime.block_on(client.coordinator().put(header, bytes::Bytes::new()))?;
+        }
         let before = seen(bed)?;
-        ensure!(before.len() == 6 + 1 + 2 + 2 && before.iter().any(|one| one.contains("PatientName")), "{before:#?}");
+        ensure!(
+            before.len() == 6 + 1 + 2 + 2 + 2 && before.iter().any(|one| one.contains("PatientName")),
+            "{before:#?}"
+        );
 
         let node = bin_dir()?.join("pacsvault-node");
         let recover = |config: &PathBuf| {
