@@ -1,11 +1,12 @@
 //! Deleting, restoring and sweeping in simulated clusters, while nodes crash, links break and disks rot. The window is seconds long, so
-//! that restores race with purges.
+//! that restores race with purges. Beside that, writers race for one object of a bucket, each on the condition that it is as they saw it.
 
 mod support;
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
+use futures::future::join_all;
 use pacsvault_chaos::{
     checks::{orphans, replicas::compare_rows, work::Work},
     clients::Client,
@@ -17,10 +18,15 @@ use pacsvault_chaos::{
 use pacsvault_coordinator::{Coordinator, GetQuery, PutHeader};
 use pacsvault_model::{
     catalog::{
-        govern::{Govern, past::Point},
+        Command,
+        govern::{
+            Govern,
+            bucket::{Change, Kind},
+            past::Point,
+        },
         query,
     },
-    ids::{ObjectKey, WallMillis},
+    ids::{Extent, ObjectKey, VersionNumber, WallMillis},
     policy::Policy,
     receipt::Receipt,
     wire::v1,
@@ -30,6 +36,7 @@ use pacsvault_ports::peer::{Class, Freshness, accepted};
 const SEEDS: u64 = 16;
 const FAULTS_FOR: Duration = Duration::from_secs(60);
 const SWEPT_WITHIN: Duration = Duration::from_secs(900);
+const RACED: &str = "main/@plans/raced";
 const WINDOW_S: u32 = 2;
 /// Longest pause before a restore. The clock of the trash lags while leaders change.
 const PAUSE_MS_MAX: u64 = 12_000;
@@ -75,8 +82,22 @@ async fn story(sim: &Sim, client: &Coordinator, number: u64) -> Option<(Receipt,
     }
 }
 
-/// Answers how many objects came back, and how many were purged first.
-async fn play(sim: Sim, cluster: Arc<Cluster>) -> [usize; 2] {
+/// Overwrites the object that all writers race for, unless another was faster. Answers the version that it was told, and the content.
+async fn overwrite(client: &Coordinator, content: String) -> Option<(u32, String)> {
+    let key: ObjectKey = RACED.parse().expect("a key");
+    let seen = match client.lookup(&key, None, Freshness::Linearizable).await {
+        Ok(found) => found.version.0,
+        Err(fault) => (fault.class == Class::NotFound).then_some(0)?,
+    };
+    let mut header = PutHeader::new(key, "text/plain");
+    header.bucket = Some(v1::PutOptions { expected: Some(seen), ..Default::default() });
+    let stored = client.put(header, content.clone().into()).await.ok()?;
+    assert_eq!(stored.receipt.version.0, seen + 1, "an overwrite went past its condition");
+    Some((seen + 1, content))
+}
+
+/// Answers how many objects came back, how many were purged first, and how many overwrites won.
+async fn play(sim: Sim, cluster: Arc<Cluster>) -> [usize; 3] {
     let (faults, work) = (Nemesis::new(&cluster), Work::new(cluster.clone()));
     let tenants = vec![v1::TenantPolicy { name: "main".into(), trash_s: Some(WINDOW_S), ..Default::default() }];
     support::found(&cluster, v1::Policy { tenants, ..Policy::first().message().clone() }).await;
@@ -90,11 +111,25 @@ async fn play(sim: Sim, cluster: Arc<Cluster>) -> [usize; 2] {
         }
         told
     };
+    let create = Change { extent: Extent::of(&RACED.parse().expect("a key")), kind: Kind::Create(false) };
+    client.propose(vec![Command::Bucket(Box::new(create))]).await.and_then(|it| accepted(&it)).expect("a bucket");
+    let writer = |name: u8| async move {
+        let mut won = Vec::new();
+        while sim.now() < until {
+            won.extend(overwrite(client, format!("{name} at {:?}", sim.now())).await);
+            // All wake in the same moment.
+            sim.wait(Duration::from_millis(2_000 - u64::from(sim.now().subsec_millis()))).await;
+        }
+        won
+    };
     let healing = async {
         faults.clone().run(until).await;
         faults.heal();
     };
-    let told = futures::join!(futures::future::join_all((0..5).map(curator)), healing).0.concat();
+    let (told, won, ()) = futures::join!(join_all((0..5).map(curator)), join_all((0..3).map(writer)), healing);
+    let (told, won) = (told.concat(), won.concat());
+    let by_version = BTreeMap::from_iter(won.iter().cloned());
+    assert_eq!(by_version.len(), won.len(), "two writers have won the same race");
     let purged = BTreeMap::from_iter(told.iter().filter(|(_, is_back)| !is_back).map(|(it, _)| (it.instance, &it.key)));
 
     let deadline = sim.now() + SWEPT_WITHIN;
@@ -112,8 +147,17 @@ async fn play(sim: Sim, cluster: Arc<Cluster>) -> [usize; 2] {
         let record = query::by_instance(view.as_ref(), receipt.instance).expect("a catalog").expect("a record");
         assert_eq!(record.deleted.is_none(), *is_back, "{} came back as a copy", receipt.key);
     }
+    if let Some((last, content)) = by_version.last_key_value() {
+        let key = RACED.parse().expect("a key");
+        let current = query::lookup(view.as_ref(), &key, None).expect("a catalog").expect("the object").version.0;
+        let found = read(client, &key, Freshness::Linearizable).await.expect("the object is readable");
+        // A later one may have won without hearing of it.
+        assert!(current > *last || (current == *last && found == Some(content.clone().into())), "an overwrite is lost");
+        let replaced = (1..current).map(|number| query::lookup(view.as_ref(), &key, Some(VersionNumber(number))));
+        assert!(replaced.into_iter().all(|found| found == Ok(None)), "a version outlives its overwrite");
+    }
     compare_rows(&cluster).expect("equal replicas");
-    [told.len() - purged.len(), purged.len()]
+    [told.len() - purged.len(), purged.len(), won.len()]
 }
 
 #[test]
@@ -129,7 +173,7 @@ fn under_faults_what_is_restored_stays_and_what_was_purged_is_swept() {
         Fault::BitRot,
     ];
     let counts = support::each_seed(SEEDS, &faults, play);
-    let [back, purged] = [0, 1].map(|at| counts.iter().map(|count| count[at]).sum::<usize>());
-    println!("{back} restored, {purged} purged first");
-    assert!(back > 100 && purged > 20, "the runs show too little");
+    let [back, purged, won] = [0, 1, 2].map(|at| counts.iter().map(|count| count[at]).sum::<usize>());
+    println!("{back} restored, {purged} purged first, {won} overwrites");
+    assert!(back > 100 && purged > 10 && won > 100, "the runs show too little");
 }

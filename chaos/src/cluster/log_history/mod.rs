@@ -29,6 +29,8 @@ use pacsvault_volume::format::{Body, RECORD_MAGIC, Record, Tombstone};
 enum Allows {
     /// Versions of a key.
     Delete(ObjectKey, Option<VersionNumber>),
+    /// The versions of a key that this write replaces; and copies of its own shards, as [`Allows::Seal`].
+    Put(ObjectKey, InstanceId),
     /// Versions that an earlier entry has moved into the trash.
     Purge,
     /// A former encoding; and copies of the one that takes its place, as [`Allows::Seal`].
@@ -72,6 +74,7 @@ pub struct LogHistory(Mutex<Known>);
 
 fn allows(command: &Command) -> Option<Allows> {
     match command {
+        Command::Put(put) => Some(Allows::Put(put.seal.key.clone(), put.seal.instance)),
         Command::Delete { key, version } => Some(Allows::Delete(key.clone(), *version)),
         Command::Govern(govern) if matches!(**govern, Govern::Tick(..) | Govern::Purge(_)) => Some(Allows::Purge),
         Command::Replace(replace) => Some(Allows::Replace(replace.replaces, replace.seal.instance)),
@@ -85,7 +88,13 @@ fn allows(command: &Command) -> Option<Allows> {
 
 /// Whether it deletes this version.
 fn names(one: &Allows, sealed: &SealedInstance) -> bool {
-    matches!(one, Allows::Delete(key, version) if sealed.seal.key == *key && version.is_none_or(|only| only == sealed.version))
+    match one {
+        Allows::Delete(key, version) => sealed.seal.key == *key && version.is_none_or(|only| only == sealed.version),
+        Allows::Put(key, instance) => {
+            sealed.seal.key == *key && sealed.seal.instance != *instance && sealed.terms.is_null
+        }
+        Allows::Purge | Allows::Replace(..) | Allows::Seal(_) | Allows::Relocate(..) => false,
+    }
 }
 
 fn deleted_at(sealed: &SealedInstance) -> Option<LogIndex> {
@@ -205,7 +214,8 @@ impl LogHistory {
                 deleted_at(sealed) == Some(authority) && earlier.any(|one| names(one, sealed))
             }
             (Allows::Replace(old, _), Some(sealed)) if *old == shard.instance => deleted_at(sealed) == Some(authority),
-            (Allows::Seal(instance) | Allows::Replace(_, instance), Some(sealed)) => {
+            (Allows::Put(..), Some(sealed)) if names(one, sealed) => deleted_at(sealed) == Some(authority),
+            (Allows::Seal(instance) | Allows::Replace(_, instance) | Allows::Put(_, instance), Some(sealed)) => {
                 *instance == shard.instance && sealed.index == authority
             }
             (Allows::Relocate(instance, stripe), Some(_)) => (*instance, *stripe) == (shard.instance, shard.stripe),
