@@ -1,6 +1,7 @@
 //! Measures one replica's catalog while it grows tenfold, again and again: `cargo xtask bench growth`.
 //!
 //! Studies have 200 instances. Each size is measured on a store that was just opened, so its own cache is cold, though not the system's.
+//! `growth_bench DIR 1000000 bucket` measures the listings of S3 in one bucket with so many keys instead.
 
 mod catalog;
 
@@ -8,11 +9,25 @@ use std::{
     env,
     error::Error,
     fs,
+    path::Path,
     time::{Duration, Instant},
 };
 
-use catalog::{Catalog, key, mixed};
-use pacsvault_model::{catalog::query, limits::LIST_ROWS_MAX};
+use catalog::{Catalog, key, mixed, seal_of};
+use pacsvault_model::{
+    catalog::{
+        COMMANDS_VERSION, Command,
+        command::Attribute,
+        govern::{
+            bucket::{Change, Kind, Put},
+            listing,
+        },
+        query,
+    },
+    ids::Extent,
+    limits::LIST_ROWS_MAX,
+    wire::v1,
+};
 use pacsvault_ports::peer::Scope;
 
 const PER_STUDY: u64 = 200;
@@ -34,9 +49,54 @@ fn p99(once: impl FnMut(u64) -> Result<Duration, Box<dyn Error>>) -> Result<Dura
     Ok(all[all.len() * 99 / 100])
 }
 
+/// Keys lie in 1,000 folders, and come in no order.
+fn bucket(dir: &Path, keys: u64) -> Result<(), Box<dyn Error>> {
+    let (extent, mut catalog): (Extent, _) = ("main/@bench".parse()?, Catalog::open(dir, PER_STUDY)?);
+    let create = Command::Bucket(Box::new(Change { extent: extent.clone(), kind: Kind::Create(false) }));
+    catalog.apply(vec![Command::Activate { version: COMMANDS_VERSION }, create])?;
+    let name = |number: u64| format!("{:03}/{:016x}-{number}", number % 1_000, mixed(number));
+    let etag = [Attribute { tag: 0x0009_1001, value: "0".repeat(32) }];
+    let mut putting = Duration::ZERO;
+    for first in (0..keys).step_by(500) {
+        let put = |number| {
+            let seal = seal_of(&catalog.keyring, number, format!("{extent}/{}", name(number)).parse()?, &etag);
+            Ok(Command::Put(Box::new(Put { seal, options: v1::PutOptions::default() })))
+        };
+        let puts = (first..keys.min(first + 500)).map(put).collect::<Result<_, Box<dyn Error>>>()?;
+        putting += catalog.apply(puts)?;
+    }
+    catalog.view.0.flush()?;
+    drop(catalog);
+    let view = Catalog::open(dir, PER_STUDY)?.view;
+    let page = |asked: &v1::ListObjectsRequest| timed(|| listing::objects(&view, &extent, asked));
+    let all = |mut asked: v1::ListObjectsRequest| {
+        let (mut rows, began) = (0, Instant::now());
+        loop {
+            let listed = page(&asked)?.0;
+            (rows, asked.page_token) = (rows + listed.versions.len() + listed.prefixes.len(), listed.next_page_token);
+            if asked.page_token.is_empty() {
+                return Ok::<_, Box<dyn Error>>(format!("{rows} in {:.1?}", began.elapsed()));
+            }
+        }
+    };
+    let folders = all(v1::ListObjectsRequest { delimiter: "/".into(), ..Default::default() })?;
+    let anywhere = p99(|round| {
+        let after = Some(v1::VersionName { name: name(mixed(round) % keys.max(1)), version: 0 });
+        Ok(page(&v1::ListObjectsRequest { after, ..Default::default() })?.1)
+    })?;
+    let objects = all(v1::ListObjectsRequest::default())?;
+    let versions = all(v1::ListObjectsRequest { versions: true, ..Default::default() })?;
+    println!("| keys | applying all | folders | a page from anywhere, p99 | all objects | all versions |");
+    println!("| {keys} | {putting:.1?} | {folders} | {anywhere:.1?} | {objects} | {versions} |");
+    Ok(())
+}
+
 fn main() -> Result<(), Box<dyn Error>> {
-    let dir = tempfile::tempdir_in(env::args().nth(1).ok_or("usage: growth_bench DIR [INSTANCES]")?)?;
+    let dir = tempfile::tempdir_in(env::args().nth(1).ok_or("usage: growth_bench DIR [INSTANCES [bucket]]")?)?;
     let largest: u64 = env::args().nth(2).map_or(Ok(10 * SMALLEST), |text| text.parse())?;
+    if env::args().nth(3).is_some_and(|what| what == "bucket") {
+        return bucket(dir.path(), largest);
+    }
     println!(
         "| instances | bytes each | lookup, p99 | listing a study, p99 | applying a seal, p99 | snapshot: pause, rest | opening | memory at most |"
     );

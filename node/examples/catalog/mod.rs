@@ -12,7 +12,7 @@ use pacsvault_keys::{Keyring, RootKey};
 use pacsvault_kv::{Options, RocksKv};
 use pacsvault_model::{
     catalog::{
-        Command, Machine, Overlay, Seal, StripeSeal,
+        COMMANDS_VERSION, Command, Machine, Overlay, Seal, StripeSeal,
         command::{Attribute, JoinNode},
     },
     encryption::{SALT_BYTES, stored_bytes},
@@ -122,7 +122,7 @@ fn cluster() -> Vec<Command> {
             address: format!("10.0.0.{node}:7000"),
             roles: Roles { storage: true, voter: true },
             volumes: vec![(volume(node), 1 << 40)],
-            version: 1,
+            version: COMMANDS_VERSION,
         })
     };
     let init = Command::InitCluster { cluster: ClusterId([7; 16]), profiles: vec![profile], default_profile };
@@ -136,10 +136,15 @@ pub fn key(study: u64, instance: u64) -> ObjectKey {
 }
 
 fn seal(keyring: &Keyring, number: u64, per_study: u64) -> Command {
-    let key = key(number / per_study, number % per_study);
+    let (study, instance) = (number / per_study, number % per_study);
+    Command::Seal(Box::new(seal_of(keyring, number, key(study, instance), &attributes(study))))
+}
+
+/// What the attempt with this number writes.
+pub fn seal_of(keyring: &Keyring, number: u64, key: ObjectKey, attributes: &[Attribute]) -> Seal {
     let instance = InstanceId::new(WallMillis(START), u128::from(number) << 8);
     let digest = Digest::of(&number.to_be_bytes());
-    let writing = keyring.begin(WallMillis(START), (&key, instance), &attributes(number / per_study), digest.0);
+    let writing = keyring.begin(WallMillis(START), (&key, instance), attributes, digest.0);
     let (content_id, encryption) = writing.expect("short attributes").describe(digest);
     let stripe = StripeSeal {
         stripe_bytes: stored_bytes(524_288),
@@ -148,7 +153,7 @@ fn seal(keyring: &Keyring, number: u64, per_study: u64) -> Command {
         placement: (0..6).map(volume).collect(),
         persisted: 0b11_1111,
     };
-    Command::Seal(Box::new(Seal {
+    Seal {
         instance,
         key,
         size_bytes: 524_288,
@@ -162,7 +167,7 @@ fn seal(keyring: &Keyring, number: u64, per_study: u64) -> Command {
         encryption,
         strict: false,
         coordinator: "gateway".to_owned(),
-    }))
+    }
 }
 
 /// The state of one replica, without a log.
@@ -198,7 +203,8 @@ impl Catalog {
         Ok(took)
     }
 
-    fn apply(&mut self, commands: Vec<Command>) -> Result<Duration, Box<dyn Error>> {
+    /// Applies one entry; answers how long that took.
+    pub fn apply(&mut self, commands: Vec<Command>) -> Result<Duration, Box<dyn Error>> {
         let origin = Origin::new(Principal::Gateway("main".to_owned()), RequestId::new(7));
         let entry = Entry { time: WallMillis(START), proposals: vec![Proposal::new(origin, commands)] };
         let (began, mut overlay) = (Instant::now(), Overlay::new(&self.view));
