@@ -1,5 +1,8 @@
 //! `docs/runbooks/bare-restore.md`, as it stands: all is destroyed but the repository, the bundle and three shares, and all comes back.
-//! What is stored, and how it is compared, is in `tools/bare_restore.sh`.
+//! What is stored, and how it is compared, is in `tools/bare_restore.sh`; of buckets as S3 has them, in `tools/bare_restore_buckets.rs`.
+
+#[path = "tools/bare_restore_buckets.rs"]
+mod buckets;
 
 use std::{fs, time::Instant};
 
@@ -34,6 +37,8 @@ fn empty_machines_the_backup_and_three_shares_give_back_the_whole_service() -> a
         let endpoints = NODES.map(|node| format!("{:?}", bed.node(node).advertise)).join(", ");
         let variables = [("NODES", NODES.join(" ")), ("SITES", "1,1,1".to_owned()), ("ENDPOINTS", endpoints)];
         step(bed, "live")?;
+        buckets::fill(bed)?;
+        let before = buckets::look(bed)?;
         step(bed, "back_up")?;
         shell(bed, "beforehand", &format!("{TOOLS}\n{beforehand}"), &[])?;
         destroy(bed)?;
@@ -44,7 +49,11 @@ fn empty_machines_the_backup_and_three_shares_give_back_the_whole_service() -> a
         println!("bare restore of {}: {:.1} s", size.trim(), took.as_secs_f64());
         bed.cluster.start(|node| node.name == SURVIVOR)?;
         step(bed, "compare")?;
+        buckets::compare(bed, &before)?;
         step(bed, "go_on")?;
+        buckets::lose_one(bed)?;
+        step(bed, "one_bucket_back")?;
+        buckets::compare_one(bed, &before)?;
         bed.until(PATIENCE, "the survivor to be refused", || {
             Ok(fs::read_to_string(&bed.node(SURVIVOR).log)?.contains("node/a2 is revoked"))
         })?;
@@ -54,6 +63,7 @@ fn empty_machines_the_backup_and_three_shares_give_back_the_whole_service() -> a
         shell(bed, "again", &format!("{keys}\n{cluster}"), &variables)?;
         step(bed, "by_restic_with_damage_and_a_kill")?;
         step(bed, "compare")?;
+        buckets::compare(bed, &before)?;
         step(bed, "back_up_again")
     })
 }

@@ -4,23 +4,26 @@
 //! TENANT/studies/3fa/UID/SERIES/INSTANCE.dcm  the current version; others are INSTANCE~v2.dcm
 //! TENANT/studies/3fa/UID/documents/NAME
 //! TENANT/studies/3fa/UID/facts.json           a Collection
-//! TENANT/buckets/BUCKET/objects/NAME
+//! TENANT/buckets/BUCKET/objects/NAME          in a large bucket: objects/3fa/NAME
 //! TENANT/buckets/BUCKET/facts.json            a Collection
 //! catalog/                                    see [`catalog()`]; a tenant of this name has the folder catalog~
 //! ```
 //!
-//! `3fa` begins the BLAKE3 of the UID. restic writes the list of a folder anew when anything in it changes, so folders must stay small.
+//! `3fa` begins the BLAKE3 of the UID or key. restic writes the list of a folder anew when anything in it changes, so folders must stay small.
 //!
 //! To write a snapshot: [`folder`] and [`collection`] for each study and bucket, and [`catalog()`] after them. To read one: [`Snapshot`],
 //! [`read_collection`].
 //!
 //! **Invariants.**
 //! - Different versions have different paths, also on file systems that ignore case. No part of a path is `..` or has over 200 bytes.
-//! - The facts of a study or bucket follow from its versions alone. Dates and holds, which change by themselves, are in `catalog/`.
+//! - The facts of a study or bucket follow from its versions alone. Dates and holds, which change by themselves, are in `catalog/`,
+//!   and so are the settings of buckets.
 
+mod bucket;
 mod catalog;
 
 use std::{
+    cmp::Ordering,
     collections::{BTreeMap, BTreeSet},
     fs,
     io::{self, BufReader, Read},
@@ -30,13 +33,15 @@ use std::{
 use futures::{StreamExt, TryStreamExt, stream};
 use pacsvault_client::Client;
 use pacsvault_model::{
-    catalog::SealedInstance,
-    documents::is_disposable,
+    catalog::{SealedInstance, govern::BUCKETS_VERSION},
+    documents::{DELETE_MARKER, is_disposable},
     ids::{self, Digest, Extent, Leaf, ObjectKey, Place, Uid, VersionNumber, WallMillis},
+    wire::v1,
 };
 use pacsvault_ports::peer::{Class, Fault, Scope};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
+pub use self::bucket::{Bucket, Terms};
 pub use self::catalog::{
     AUDIT, CA, CATALOG, CHECKPOINT, CLUSTER, Cluster, Dates, Entry, HOLDS, Hold, POLICY, Profile, REASONS, REPORTS,
     Until, catalog, retention_file,
@@ -55,6 +60,8 @@ const STEM_BYTES_MAX: usize = 80;
 const MARK_DIGITS: usize = 24;
 /// Objects whose versions are looked up at once.
 const LOOKUPS_AT_ONCE: usize = 16;
+/// Most files of a bucket in one folder, whose list then has some 3 MiB.
+const FLAT_MAX: usize = 10_000;
 
 /// All versions of a study or bucket that are neither deleted nor disposable.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -64,8 +71,11 @@ pub struct Collection {
     /// `TENANT/STUDY` or `TENANT/@BUCKET`.
     #[serde(with = "text")]
     pub extent: Extent,
-    /// In the order of their paths' parts: that of a walk through the folder.
+    /// The files, by their names.
     pub versions: Vec<Version>,
+    /// Versions that say that their object is deleted. They have no file, and their `path` is empty.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub delete_markers: Vec<Version>,
 }
 
 /// One file. It has no `Debug`: names and attributes may tell patients.
@@ -96,6 +106,9 @@ pub struct Version {
     pub origin: Origin,
     /// What searches find it by. Keys are tags as DICOM's JSON has them: eight hexadecimal digits.
     pub attributes: BTreeMap<String, String>,
+    /// In a bucket: its lock and tags.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub terms: Option<Terms>,
 }
 
 /// Who stored a version. Fields are called as in the audit log.
@@ -111,6 +124,23 @@ pub struct Origin {
 }
 
 impl Collection {
+    fn new(extent: &Extent, mut versions: Vec<Version>) -> Self {
+        versions.sort_by(Version::walk_order);
+        let mut delete_markers: Vec<Version> = versions.extract_if(.., |one| one.is_marker()).collect();
+        delete_markers.iter_mut().for_each(|marker| marker.path.clear());
+        if extent.bucket().is_some() && versions.len() > FLAT_MAX {
+            for one in &mut versions {
+                one.path = one.path.replacen('/', &format!("/{}/", group(&one.key.to_string())), 1);
+            }
+        }
+        Self { format: FORMAT, extent: extent.clone(), versions, delete_markers }
+    }
+
+    /// Files and delete markers.
+    pub fn into_all(self) -> impl Iterator<Item = Version> {
+        self.versions.into_iter().chain(self.delete_markers)
+    }
+
     /// The content of [`FACTS`].
     pub fn to_json(&self) -> Vec<u8> {
         pretty(self)
@@ -123,14 +153,14 @@ impl Collection {
 }
 
 impl Version {
-    fn of(sealed: &SealedInstance, current: VersionNumber) -> Result<Self, Fault> {
+    fn of(sealed: &SealedInstance, current: Option<VersionNumber>) -> Result<Self, Fault> {
         let no_keys = || Fault::new(Class::Retry, "PV-NO-KEYS", "a backup needs the keyring, or a node that has it");
         let (key, seal, origin) = (sealed.key(), &sealed.seal, &sealed.origin);
         Ok(Self {
-            path: path(&key, (sealed.version != current).then_some(sealed.version)),
+            path: path(&key, (Some(sealed.version) != current).then_some(sealed.version)),
             key,
             version: sealed.version.0,
-            current: sealed.version == current,
+            current: Some(sealed.version) == current,
             size_bytes: seal.size_bytes,
             blake3: sealed.digest().ok_or_else(no_keys)?,
             media_type: seal.media_type.clone(),
@@ -142,7 +172,18 @@ impl Version {
                 request: origin.request.to_string(),
             },
             attributes: sealed.attributes().iter().map(|it| (format!("{:08X}", it.tag), it.value.clone())).collect(),
+            terms: (sealed.terms != v1::Terms::default()).then(|| Terms::of(&sealed.terms)),
         })
+    }
+
+    /// Whether it says that its object is deleted.
+    pub fn is_marker(&self) -> bool {
+        self.media_type == DELETE_MARKER && self.size_bytes == 0 && self.key.object().is_some()
+    }
+
+    /// The order of a walk through the folder.
+    pub(crate) fn walk_order(&self, other: &Self) -> Ordering {
+        self.path.split('/').cmp(other.path.split('/'))
     }
 }
 
@@ -151,6 +192,10 @@ impl Version {
 /// # Errors
 /// It is denied, nobody answers, or nobody has keys.
 pub async fn collection(client: &Client, extent: &Extent) -> Result<Collection, Fault> {
+    let can_list = extent.bucket().is_some() && client.coordinator().keyring().is_ok();
+    if can_list && client.coordinator().recent_layout().await?.format >= BUCKETS_VERSION {
+        return Ok(Collection::new(extent, bucket::versions(client, extent).await?));
+    }
     let scope = match extent.collection.clone() {
         Some(ids::Collection::Study(study)) => Scope::Study(study),
         Some(ids::Collection::Bucket(bucket)) => Scope::Bucket { bucket, prefix: String::new() },
@@ -162,15 +207,14 @@ pub async fn collection(client: &Client, extent: &Extent) -> Result<Collection, 
         let of_object = |current: SealedInstance| async move {
             let all = client.versions_of(&current).await?;
             let wanted = all.iter().filter(|one| !is_disposable(&one.seal.media_type));
-            wanted.map(|one| Version::of(one, current.version)).collect::<Result<Vec<_>, Fault>>()
+            wanted.map(|one| Version::of(one, Some(current.version))).collect::<Result<Vec<_>, Fault>>()
         };
         let found: Vec<Vec<Version>> =
             stream::iter(page.instances).map(of_object).buffered(LOOKUPS_AT_ONCE).try_collect().await?;
         versions.extend(found.into_iter().flatten());
         token = page.next_page_token;
         if token.is_empty() {
-            versions.sort_by(|one: &Version, other| one.path.split('/').cmp(other.path.split('/')));
-            return Ok(Collection { format: FORMAT, extent: extent.clone(), versions });
+            return Ok(Collection::new(extent, versions));
         }
     }
 }
@@ -182,8 +226,7 @@ pub fn folder(extent: &Extent) -> String {
     match &extent.collection {
         None => tenant,
         Some(ids::Collection::Study(study)) => {
-            let group = &Digest::of(study.as_str().as_bytes()).to_string()[..3];
-            format!("{tenant}/{STUDIES}/{group}/{}", uid_name(study))
+            format!("{tenant}/{STUDIES}/{}/{}", group(study.as_str()), uid_name(study))
         }
         Some(ids::Collection::Bucket(bucket)) => format!("{tenant}/{BUCKETS}/{bucket}"),
     }
@@ -199,6 +242,10 @@ pub fn path(key: &ObjectKey, older: Option<VersionNumber>) -> String {
         Place::Study { leaf: Leaf::Document(name), .. } => format!("documents/{}", file_name(name.as_str(), &version)),
         Place::Bucket { name, .. } => format!("objects/{}", file_name(name.as_str(), &version)),
     }
+}
+
+fn group(name: &str) -> String {
+    Digest::of(name.as_bytes()).to_string()[..3].to_owned()
 }
 
 fn mark(name: &str) -> String {
@@ -279,10 +326,14 @@ pub fn read_collection(snapshot: &dyn Snapshot, extent: &Extent) -> io::Result<C
     let facts: Collection = read_json(snapshot, &file)?;
     check_format(&file, facts.format)?;
     let mut seen = BTreeSet::new();
-    let is_sound = facts.versions.iter().all(|one| {
-        let is_inside = one.path.split('/').all(|part| !["", ".", ".."].contains(&part));
-        is_inside && one.version > 0 && Extent::of(&one.key) == *extent && seen.insert((&one.key, one.version))
-    });
+    let is_inside = |one: &Version| one.path.split('/').all(|part| !["", ".", ".."].contains(&part));
+    let are_apart = facts.versions.iter().all(is_inside) && facts.delete_markers.iter().all(Version::is_marker);
+    let is_sound = are_apart
+        && facts
+            .versions
+            .iter()
+            .chain(&facts.delete_markers)
+            .all(|one| one.version > 0 && Extent::of(&one.key) == *extent && seen.insert((&one.key, one.version)));
     if is_sound && facts.extent == *extent { Ok(facts) } else { Err(invalid(&file, "it names what is not its own")) }
 }
 

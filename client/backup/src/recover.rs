@@ -5,6 +5,7 @@
 //! - The audit log, holds and dates are there before the first content. The old policy comes last, and opens the cluster.
 //! - A recovery in which content is missing ends only on the operator's word.
 
+mod bucket;
 mod content;
 
 use std::{
@@ -24,7 +25,7 @@ use pacsvault_model::{
     audit::Record,
     catalog::{
         Command,
-        govern::{Govern, recovery::Step, report::Report},
+        govern::{Govern, bucket::RESERVED, recovery::Step, report::Report},
     },
     ids::{Digest, Extent, VersionNumber},
     layout::NodeState,
@@ -167,8 +168,8 @@ async fn contents(snapshot: &Arc<dyn Snapshot>, cluster: &facts::Cluster) -> Res
 }
 
 /// Proposes commands that can be repeated, many in one entry.
-async fn propose(client: &Client, commands: impl IntoIterator<Item = Govern>) -> Result<(), Fault> {
-    let commands: Vec<Command> = commands.into_iter().map(Command::from).collect();
+async fn propose(client: &Client, commands: impl IntoIterator<Item: Into<Command>>) -> Result<(), Fault> {
+    let commands: Vec<Command> = commands.into_iter().map(Into::into).collect();
     for some in commands.chunks(COMMANDS_PER_ENTRY_MAX) {
         for left in (0..TRIES).rev() {
             match client.coordinator().propose(some.to_vec()).await.and_then(|outcomes| accepted(&outcomes)) {
@@ -186,7 +187,9 @@ async fn propose(client: &Client, commands: impl IntoIterator<Item = Govern>) ->
 /// The step that keeps the number of a deleted version from being given again.
 fn number_of_deleted(record: &Record) -> Option<Step> {
     let (leaf, version) = record.detail.rsplit_once(" v").filter(|_| record.action == "delete" && !record.refused)?;
-    Some(Step::Skip(format!("{}/{leaf}", record.about).parse().ok()?, VersionNumber(version.parse().ok()?)))
+    let (key, version) = (format!("{}/{leaf}", record.about).parse().ok()?, VersionNumber(version.parse().ok()?));
+    // No upload comes back, so nobody gives the names of its parts again.
+    (!leaf.starts_with(RESERVED)).then_some(Step::Skip(key, version))
 }
 
 impl Whole {
@@ -338,7 +341,7 @@ impl Whole {
         Ok(left_out)
     }
 
-    /// Keeps the numbers of deleted versions from being given again, and opens the cluster with the old policy.
+    /// Keeps the numbers of deleted versions from being given again, sets the buckets up, and opens the cluster with the old policy.
     ///
     /// # Errors
     /// The snapshot is damaged, or the cluster refuses.
@@ -346,6 +349,10 @@ impl Whole {
         for piece in pieces(&self.snapshot).await? {
             let lines = text(&self.snapshot, format!("{}/{piece}.jsonl", facts::AUDIT)).await?;
             self.take(lines.lines().filter_map(|line| number_of_deleted(&record(line).ok()?))).await?;
+        }
+        // Only now: else what comes back would get the retention that new versions get. Each may have 512 KiB of settings.
+        for some in self.cluster.buckets.chunks(8) {
+            self.take(some.iter().map(|it| Step::Bucket(it.extent.clone(), it.to_record()))).await?;
         }
         Ok(self.take([Step::End(self.policy.clone())]).await?)
     }

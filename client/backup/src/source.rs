@@ -30,7 +30,12 @@ use rustic_core::{
 };
 use tokio::runtime::Handle;
 
-use crate::{Error, Watch, backend::Backend, facts::Version, snapshot::Indexed};
+use crate::{
+    Error, Watch,
+    backend::Backend,
+    facts::{Version, millis},
+    snapshot::Indexed,
+};
 
 /// Files that wait for the archiver. Those of the catalog have some megabytes each.
 const WAITING_MAX: usize = 32;
@@ -205,11 +210,19 @@ enum State {
 impl Fetch {
     /// Takes one step.
     async fn advance(&mut self) -> Result<(), Fault> {
-        let Version { key, version, size_bytes, blake3, .. } = &self.version;
+        let Version { key, version, size_bytes, blake3, time, .. } = &self.version;
         let State::Reading(reading) = &mut self.state else {
             let (version, freshness) = (Some(VersionNumber(*version)), Freshness::Linearizable);
             let query = GetQuery { version, freshness, ..GetQuery::whole(key.clone()) };
-            self.state = State::Reading(Box::new(self.vault.client.get(query).await?));
+            let reading = match self.vault.client.get(query.clone()).await {
+                // Listing a bucket takes long, and its writers delete all the time. The trash has what they have deleted since.
+                Err(gone) if gone.class == Class::NotFound && key.object().is_some() => {
+                    let freshness = Freshness::AsOf(millis(*time));
+                    self.vault.client.get(GetQuery { freshness, ..query }).await.map_err(|_| gone)?
+                }
+                reading => reading?,
+            };
+            self.state = State::Reading(Box::new(reading));
             return Ok(());
         };
         if let Some(piece) = reading.next().await {

@@ -16,7 +16,7 @@ use pacsvault_ports::peer::{Fault, Scope};
 use crate::{
     Error, Snapshot,
     contents::{Line, Listed},
-    facts::{self, FACTS},
+    facts::{self, FACTS, Version},
     source::{Feed, Vault},
 };
 
@@ -131,16 +131,18 @@ impl Walk<'_> {
             let facts = vault.runtime.block_on(facts::collection(&vault.client, &row.extent));
             Some((listed, facts.inspect_err(|fault| vault.failed(&row.extent, fault)).ok()?))
         };
-        let Some((listed, facts)) = row.listed.filter(|_| !vault.is_stopped()).and_then(ask) else {
+        let Some((listed, mut facts)) = row.listed.filter(|_| !vault.is_stopped()).and_then(ask) else {
             return self.keep(&row.folder, alone, feed).map(drop);
         };
         self.changed += 1;
         vault.watch.done.fetch_add(1, Relaxed);
-        let Some(first) = facts.versions.iter().map(|version| version.time).min() else { return Ok(()) };
+        let times = facts.versions.iter().chain(&facts.delete_markers).map(|version| version.time);
+        let Some(first) = times.min() else { return Ok(()) };
         let (objects, size_bytes) = (facts.versions.len() as u64, facts.size_bytes());
         let first_millis = facts::millis(first).0;
         self.lines.push(Line { extent: row.extent.clone(), objects, size_bytes, first_millis, whole: true, listed });
         let (mut json, path) = (Some(facts.to_json()), |name: &str| format!("{}/{name}", row.folder));
+        facts.versions.sort_by(Version::walk_order);
         for version in facts.versions {
             if let Some(json) = json.take_if(|_| version.path.split('/').next() > Some(FACTS)) {
                 feed.bytes(&path(FACTS), json)?;

@@ -1,13 +1,16 @@
 //! Answers of `governance.proto`, but for the audit log.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use bytes::Bytes;
 use futures::future::join_all;
 use pacsvault_model::{
     catalog::{
         View,
-        govern::{Accessed, Govern, approval, keep, past, recovery, report, tier, trash},
+        govern::{Accessed, Govern, approval, keep, listing, past, recovery, report, tier, trash},
         query,
     },
     ids::{Extent, ShardIndex, StripeIndex, Tenant, VolumeId, WallMillis},
@@ -68,8 +71,9 @@ impl Asking<'_> {
                 .retain(|it| now.0 < it.until_millis && approval::tenant_of(it).map_or(sees_all, |own| own == tenant));
             let (holds, stopped) = (keep::holds_in(view, &tenant)?, trash::stopped(view)?.contains(&tenant));
             let reports = report::records(view, &report::Kind::ALL)?;
-            let tenants = if asked.whole { query::tenants(view)? } else { Vec::new() };
-            let tenants = tenants.iter().map(ToString::to_string).collect();
+            let tenants =
+                if asked.whole { [query::tenants(view)?, listing::tenants(view)?].concat() } else { Vec::new() };
+            let tenants = BTreeSet::from_iter(tenants).iter().map(ToString::to_string).collect();
             let recovery = recovery::recovery(view)?;
             Ok(v1::OverviewReply {
                 recovery,

@@ -11,7 +11,7 @@ use pacsvault_model::{
     },
     ids::{BucketName, Extent, Tenant},
     origin::Principal,
-    policy::{Need, Within},
+    policy::{BACKUP, Need, Within},
     wire::{Invalid, optional_text, text, v1},
 };
 use pacsvault_ports::peer::{Class, Fault, rejected};
@@ -19,7 +19,7 @@ use pacsvault_ports::peer::{Class, Fault, rejected};
 use crate::{Error, denied, guard::Asking};
 
 /// Whoever stores a part, or may abort its upload, must find it again.
-const SEE_UPLOADS: Need = Need::of("list", &["reader", "writer", "curator"]);
+const SEE_UPLOADS: Need = Need::of("list", &["reader", "writer", "curator", BACKUP]);
 
 /// Whether it ends or overrides a lock. Like the release of a hold, that is never taken from a node.
 pub(crate) fn loosens(kind: &Kind) -> bool {

@@ -391,7 +391,11 @@ impl Asking<'_> {
         };
         let mut accessed = self.accessed(action, []);
         if request.as_of().is_some() {
-            self.require(Need::READ_PAST.to(action), Some(&about)).await?;
+            // A backup reads what was deleted from a bucket since it was listed.
+            let is_listed =
+                matches!(&request, Request::Lookup(it) if it.version.is_some() && it.key.object().is_some());
+            let need = if is_listed { Need::of(action, &["curator", BACKUP]) } else { Need::READ_PAST.to(action) };
+            self.require(need, Some(&about)).await?;
         }
         let mut only = None;
         if !self.may(Need::READ, Within::of(&about)) {

@@ -109,8 +109,17 @@ go_on() {
   pacsvault head "$(study 2)/@/report" --json | jq -e '.version == 4'
 }
 
+one_bucket_back() {
+  export RESTIC_PASSWORD_FILE=pki/repository-password
+  pacsvault --tenant pacs backup recover --study @locked --yes
+  pacsvault --tenant pacs backup recover --study @locked --yes --json | jq -s -e 'last.versions == 0'
+  pacsvault backup verify --read-data
+}
+
 by_restic_with_damage_and_a_kill() {
   RESTIC_PASSWORD_FILE=pki/repository-password restic --no-cache restore latest --target files
+  # Neither a delete marker nor a part of an upload is a file.
+  [ "$(LC_ALL=C ls files/pacs/buckets/locked/objects | xargs)" = "empty~v1 gone~v1 held same same~v1" ]
   unset RESTIC_REPOSITORY RESTIC_PASSWORD_FILE
   # Neither a log under another CA, nor a changed one, nor a folder that lacks a part of the catalog closes the cluster.
   pacsvault pki init other

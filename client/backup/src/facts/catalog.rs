@@ -15,6 +15,7 @@ use pacsvault_client::{
 };
 use pacsvault_model::{
     audit::Omitted,
+    catalog::govern::BUCKETS_VERSION,
     ids::{Extent, ProfileName, Tenant},
     layout::{
         self, Contract, Failures,
@@ -25,7 +26,7 @@ use pacsvault_model::{
 use pacsvault_ports::peer::{Class, Fault};
 use serde::{Deserialize, Serialize};
 
-use super::{FORMAT, pretty, text, timestamp};
+use super::{Bucket, FORMAT, bucket, pretty, text, timestamp};
 
 /// The folder itself.
 pub const CATALOG: &str = "catalog";
@@ -81,6 +82,9 @@ pub struct Cluster {
     pub default_profile: String,
     /// The newest version of each.
     pub profiles: Vec<Profile>,
+    /// Those of `tenants`, also empty ones.
+    #[serde(default)]
+    pub buckets: Vec<Bucket>,
 }
 
 /// A way to keep content.
@@ -191,7 +195,12 @@ pub async fn catalog<E: From<Fault>>(
     let named = policy.grants.iter().map(|grant| &grant.tenant).chain(policy.tenants.iter().map(|own| &own.name));
     let named = named.chain(&whole.tenants).filter_map(|name| name.parse().ok());
     let holds = holds(client, named.chain([client.config().tenant.clone()]).collect()).await?;
+    let mut buckets = Vec::new();
+    for tenant in tenants.iter().filter(|_| layout.format >= BUCKETS_VERSION) {
+        buckets.extend(bucket::buckets(client, tenant).await?);
+    }
     let cluster = Cluster {
+        buckets,
         format: FORMAT,
         cluster: layout.cluster.to_string(),
         other_tenants: whole.tenants.into_iter().filter(|name| !saved.contains(name)).collect(),

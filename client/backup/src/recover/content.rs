@@ -29,18 +29,18 @@ use pacsvault_model::{
 use pacsvault_ports::peer::Fault;
 use tokio::sync::{Semaphore, mpsc};
 
-use super::{propose, read};
+use super::{bucket, propose, read};
 use crate::{
     Error,
-    facts::{self, Snapshot, Version},
+    facts::{self, Snapshot, Terms, Version},
 };
 
 /// Studies under way at once. Each has its facts in memory.
 const STUDIES_AT_ONCE: usize = 8;
 /// Of a file, read at once.
 const PIECE_BYTES: u64 = 1 << 20;
-/// Versions of one step: some 300 KiB.
-const BACKDATED_AT_ONCE: usize = 1_024;
+/// Versions of one step: some 80 KiB, and up to 4 MiB of tags.
+const BACKDATED_AT_ONCE: usize = 256;
 /// What a write ends with when its file is missing, unreadable or not what the facts say.
 const DAMAGE: [&str; 3] = ["PV-READ-FILE", "PV-DIGEST-MISMATCH", "PV-SIZE-MISMATCH"];
 
@@ -154,7 +154,7 @@ impl Copier<'_> {
     async fn objects(&self, extent: &Extent) -> Result<(Vec<Object>, Sums), Error> {
         let own = extent.clone();
         let wanted = match read(&self.snapshot, move |snapshot| facts::read_collection(snapshot, &own)).await {
-            Ok(facts) => facts.versions,
+            Ok(facts) => facts.into_all(),
             Err(error) => {
                 let lost = vec![Lost { path: facts::folder(extent), why: error.to_string() }];
                 return Ok((Vec::new(), Sums { lost, ..Sums::default() }));
@@ -164,7 +164,7 @@ impl Copier<'_> {
         for version in wanted {
             objects.entry(version.key.clone()).or_default().wanted.push(version);
         }
-        for version in facts::collection(self.client, extent).await?.versions {
+        for version in facts::collection(self.client, extent).await?.into_all() {
             if let Some(object) = objects.get_mut(&version.key) {
                 object.present.push(version);
             }
@@ -177,7 +177,8 @@ impl Copier<'_> {
 
     /// The number under which the cluster has this version.
     fn found(&self, object: &Object, wanted: &Version) -> Option<u32> {
-        let same = || object.present.iter().filter(|one| one.blake3 == wanted.blake3);
+        let same =
+            || object.present.iter().filter(|one| one.blake3 == wanted.blake3 && one.is_marker() == wanted.is_marker());
         let is_free = self.is_recovery && object.present.last().is_none_or(|last| last.version < wanted.version);
         let other = || same().max_by_key(|one| one.current).filter(|_| !is_free);
         same().find(|one| one.version == wanted.version).or_else(other).map(|one| one.version)
@@ -185,6 +186,9 @@ impl Copier<'_> {
 
     async fn collection(&self, extent: &Extent, layout: &Layout, turns: &Semaphore) -> Result<Sums, Error> {
         let (objects, mut sums) = self.objects(extent).await?;
+        if !self.is_recovery {
+            bucket::set_up(self.client, &self.snapshot, extent).await?;
+        }
         let one = |object| async move {
             let _turn = turns.acquire().await;
             self.object(object, layout).await
@@ -222,16 +226,20 @@ impl Copier<'_> {
                 copied.sums.versions += 1;
                 copied.sums.size_bytes += wanted.size_bytes;
                 object.present.iter_mut().for_each(|one| one.current = false);
-                object.present.push(Version { version: number, current: true, ..wanted.clone() });
+                object.present.push(Version { version: number, current: true, terms: None, ..wanted.clone() });
                 number
             };
             copied.sums.renumbered += u64::from(number != wanted.version);
+            if let Some(has) = object.present.iter().find(|one| !self.is_recovery && one.version == number) {
+                bucket::add_terms(self.client, &wanted, has).await?;
+            }
             if wanted.current {
                 current = Some((key.clone(), number));
             }
             let (version, time) = (VersionNumber(number), facts::millis(wanted.time));
             let origin = origin(&wanted.origin).filter(|_| self.is_recovery);
-            copied.stored.extend(origin.map(|origin| Stored { key, version, time, origin }));
+            let terms = wanted.terms.as_ref().map(Terms::to_record);
+            copied.stored.extend(origin.map(|origin| Stored { key, version, time, origin, terms }));
         }
         let is_current = |number| object.present.iter().any(|one| one.current && one.version == number);
         let other = current.filter(|(_, number)| !is_current(*number));
@@ -257,7 +265,9 @@ impl Copier<'_> {
         header.attributes = it.attributes.iter().filter_map(attribute).collect();
         header.profile = it.profile.parse().ok().filter(|name| layout.profiles.contains_key(name));
         (header.declared_size_bytes, header.declared_digest) = (Some(it.size_bytes), Some(it.blake3));
-        Ok(self.client.put(header, &source(self.snapshot.clone(), path_of(it)), &|_| {}).await?.receipt.version.0)
+        let content =
+            if it.is_marker() { Source::stream(stream::empty()) } else { source(self.snapshot.clone(), path_of(it)) };
+        Ok(self.client.put(header, &content, &|_| {}).await?.receipt.version.0)
     }
 }
 
