@@ -33,7 +33,7 @@ use pacsvault_model::{
 };
 use pacsvault_ports::peer::{Class, Freshness, accepted};
 
-const SEEDS: u64 = 16;
+const SEEDS: u64 = 28;
 const FAULTS_FOR: Duration = Duration::from_secs(60);
 const SWEPT_WITHIN: Duration = Duration::from_secs(900);
 const RACED: &str = "main/@plans/raced";
@@ -175,5 +175,5 @@ fn under_faults_what_is_restored_stays_and_what_was_purged_is_swept() {
     let counts = support::each_seed(SEEDS, &faults, play);
     let [back, purged, won] = [0, 1, 2].map(|at| counts.iter().map(|count| count[at]).sum::<usize>());
     println!("{back} restored, {purged} purged first, {won} overwrites");
-    assert!(back > 100 && purged > 10 && won > 100, "the runs show too little");
+    assert!(back > 100 && purged > 20 && won > 100, "the runs show too little");
 }
