@@ -291,6 +291,9 @@ fn key_pairs(scene: &Scene) -> anyhow::Result<()> {
     let client = scene.bed.client(true)?;
     let seen = scene.bed.runtime.block_on(client.overview())?.policy.context("a policy")?;
     anyhow::ensure!(seen.key_pairs.is_empty(), "a curator is told of key pairs");
+    let renewed: Value = serde_json::from_str(&run("key-pair rekey pacs --json")?)?;
+    assert_eq!(renewed["access_key_id"], made["access_key_id"]);
+    assert_ne!(renewed["secret_access_key"], made["secret_access_key"]);
     run("key-pair revoke pacs")?;
     says(&scene.failure(cluster.admin(), &["key-pair", "revoke", "pacs"])?.1, &["no key pair pacs"])
 }

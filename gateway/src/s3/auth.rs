@@ -95,8 +95,7 @@ impl KeyPairs {
         let pair = self.client.ask(v1::FindKeyPairRequest { id: id.to_owned() }).await;
         let pair = pair.or_missing(S3ErrorCode::InvalidAccessKeyId)?;
         let secret = self.client.coordinator().keyring().told()?.open_secret(id, &pair.sealed_secret);
-        let unfit =
-            || s3_error!(InvalidAccessKeyId, "the keys of this gateway do not open the secret of this key pair");
+        let unfit = || s3_error!(InvalidAccessKeyId, "this key pair needs a secret: `pacsvault key-pair rekey`");
         let (secret, tenant) = secret.zip(pair.tenant.parse().ok()).ok_or_else(unfit)?;
         let found = Arc::new(Known { pair, tenant, secret: secret.into(), asked_at });
         let mut known = known();

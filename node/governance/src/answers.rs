@@ -16,7 +16,7 @@ use pacsvault_model::{
     ids::{Extent, ShardIndex, StripeIndex, Tenant, VolumeId, WallMillis},
     layout::NodeState,
     limits::LIST_ROWS_MAX,
-    policy::{BACKUP, Need, Policy, Within, check_label},
+    policy::{BACKUP, Need, Policy, Within, check_label, key_pair::WITHHELD},
     shard::ShardId,
     wire::{Invalid, optional_text, text, v1},
 };
@@ -30,6 +30,14 @@ const PAGE_STUDIES: usize = 500;
 const PAGE_RECORDS: usize = 200;
 const HOLDERS_WITHIN: Duration = Duration::from_secs(3);
 const REASON_BYTES_MAX: usize = 1_000;
+
+/// Whether it asks for a policy with key pairs.
+fn has_secrets(request: &v1::RequestRecord) -> bool {
+    request.asked.iter().flat_map(|asked| &asked.commands).any(|command| {
+        let Some(v1::command::Kind::Govern(govern)) = &command.kind else { return false };
+        matches!(&govern.kind, Some(v1::govern::Kind::SetPolicy(policy)) if !policy.key_pairs.is_empty())
+    })
+}
 
 impl Asking<'_> {
     pub(crate) async fn access(&self, asked: v1::AccessRequest) -> Result<v1::AccessReply, Error> {
@@ -61,6 +69,8 @@ impl Asking<'_> {
             policy.tenants.retain(|own| own.name == asked.tenant);
             (policy.grants, policy.revoked, policy.key_pairs) = Default::default();
         }
+        let sees_secrets = self.may(Need::OPERATE, Within::Cluster);
+        policy.key_pairs.iter_mut().filter(|_| !sees_secrets).for_each(|pair| pair.sealed_secret = WITHHELD.to_owned());
         let (layout, whole) = (self.governance.replica()?.layout(), self.governance.policy());
         let reply = self.governance.scan(move |view| {
             let space = layout.map(|layout| trash::space_of(view, &layout, &whole, tenant.clone())).transpose()?;
@@ -69,6 +79,7 @@ impl Asking<'_> {
             let mut requests = approval::requests(view)?;
             requests
                 .retain(|it| now.0 < it.until_millis && approval::tenant_of(it).map_or(sees_all, |own| own == tenant));
+            requests.retain(|it| sees_secrets || !has_secrets(it));
             let (holds, stopped) = (keep::holds_in(view, &tenant)?, trash::stopped(view)?.contains(&tenant));
             let reports = report::records(view, &report::Kind::ALL)?;
             let tenants =

@@ -147,7 +147,7 @@ pub fn look(bed: &Bed) -> anyhow::Result<Look> {
     [LOCKED, PLAIN, EMPTY].into_iter().map(one).collect()
 }
 
-/// All is as it was, the key pair signs, and the locks hold.
+/// All is as it was, the key pair lacks only its secret, and the locks hold.
 pub fn compare(bed: &Bed, before: &Look) -> anyhow::Result<()> {
     let told = |(it, is_current): &(SealedInstance, bool)| {
         let content = (it.key(), it.seal.media_type.clone(), it.details.clone());
@@ -160,10 +160,7 @@ pub fn compare(bed: &Bed, before: &Look) -> anyhow::Result<()> {
     let gateway = gateway(bed)?;
     bed.runtime.block_on(async {
         let pair = gateway.ask(v1::FindKeyPairRequest { id: "AKID".into() }).await?;
-        assert_eq!(
-            gateway.coordinator().keyring()?.open_secret(&pair.id, &pair.sealed_secret).as_deref(),
-            Some(SECRET)
-        );
+        assert_eq!(gateway.coordinator().keyring()?.open_secret(&pair.id, &pair.sealed_secret), None);
         for (name, code) in [("held", "PV-HELD"), ("gone", "PV-RETAINED")] {
             let deleted = gateway.coordinator().delete(format!("{LOCKED}/{name}").parse()?, None).await;
             assert_eq!(deleted.map_err(|fault| fault.code), Err(code));

@@ -20,7 +20,7 @@ pub enum Bucket {
 pub enum KeyPair {
     /// Make one for a person or a system; its secret is shown this once
     #[command(
-        after_help = "Examples:\n  pacsvault key-pair create admin                    all buckets of the tenant\n  pacsvault key-pair create pacs --bucket images --bucket 'pacs-*'\n  pacsvault key-pair create research --bucket studies      reads what came over DICOM, and nothing else\n  pacsvault key-pair create restic --bucket backups --access-key-id OLDKEY --secret-file old.secret\n\nRoles: a reader lists and reads. A writer puts, tags, sets delete markers and extends retention. A curator reads,\ndeletes, sets legal holds, and makes and sets up buckets. An operator overrides retention in governance mode."
+        after_help = "Examples:\n  pacsvault key-pair create admin                    all buckets of the tenant\n  pacsvault key-pair create pacs --bucket images --bucket 'pacs-*'\n  pacsvault key-pair create research --bucket studies      reads what came over DICOM, and nothing else\n  pacsvault key-pair create restic --bucket backups --access-key-id OLDKEY --secret-file old.secret\n\nRoles: a reader lists and reads. A writer puts, tags, sets legal holds and extends retention. A curator reads,\ndeletes, ends legal holds, and makes and sets up buckets. An operator overrides retention in governance mode."
     )]
     Create(Create),
     /// All key pairs and their roles; never their secrets
@@ -42,6 +42,17 @@ pub enum KeyPair {
         /// Take them away
         #[arg(long)]
         undo: bool,
+    },
+    /// Give a key pair another secret; its ID and roles stay. After a bare restore each needs one
+    #[command(
+        after_help = "Examples:\n  pacsvault key-pair rekey pacs\n  pacsvault key-pair rekey pacs --secret-file pacs.secret"
+    )]
+    Rekey {
+        /// Of the key pair
+        name: String,
+        /// Take the secret in this file instead of drawing one
+        #[arg(long, value_name = "FILE")]
+        secret_file: Option<PathBuf>,
     },
     /// End a key pair for good, and the URLs that were presigned with it
     #[command(

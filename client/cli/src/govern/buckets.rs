@@ -64,6 +64,10 @@ pub(super) async fn key_pair(context: &Context, command: KeyPair) -> Result<(), 
             show_key_pairs(context.out, &policy, &policy.key_pairs[at..=at]);
             Ok(())
         }
+        KeyPair::Rekey { name, secret_file } => {
+            let at = position(&policy, &name)?;
+            put_secret(context, &client, (policy, at), secret_file.as_deref()).await
+        }
         KeyPair::Revoke { name } => {
             policy.key_pairs.remove(position(&policy, &name)?);
             put_in_force(context, &client, policy).await?;
@@ -102,10 +106,21 @@ async fn create(context: &Context, client: &Client, mut policy: v1::Policy, args
         let reader = ["reader".to_owned()];
         grant(&mut grants, bucket, if bucket == STUDIES { &reader } else { &roles })?;
     }
-    let secret = secret_file.as_deref().map_or_else(|| Ok(drawn(client, SECRET)), read_secret)?;
-    let (sealed_secret, tenant) = (client.seal_secret(&id, &secret).await?, client.config().tenant.to_string());
-    let pair = v1::KeyPair { name, id, sealed_secret, tenant, grants };
-    policy.key_pairs.push(pair.clone());
+    let (sealed_secret, tenant, at) = (String::new(), client.config().tenant.to_string(), policy.key_pairs.len());
+    policy.key_pairs.push(v1::KeyPair { name, id, sealed_secret, tenant, grants });
+    put_secret(context, client, (policy, at), secret_file.as_deref()).await
+}
+
+/// Gives one key pair of `policy` a secret, puts that in force, and shows it.
+async fn put_secret(
+    context: &Context,
+    client: &Client,
+    (mut policy, at): (v1::Policy, usize),
+    secret_file: Option<&Path>,
+) -> Result<(), Failure> {
+    let secret = secret_file.map_or_else(|| Ok(drawn(client, SECRET)), read_secret)?;
+    policy.key_pairs[at].sealed_secret = client.seal_secret(&policy.key_pairs[at].id, &secret).await?;
+    let pair = policy.key_pairs[at].clone();
     let mut value = told::key_pair(&pair, &policy);
     let result = put_in_force(context, client, policy).await;
     // It may be in force now or later, and then nobody could tell its secret.

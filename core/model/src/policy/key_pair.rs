@@ -12,6 +12,8 @@ use crate::wire::{Parsed, text, v1};
 
 /// The kind of the subjects of key pairs: a door, which gateways name once they have checked a signature.
 pub const S3: &str = "s3";
+/// Stands in the place of a secret for all but operators. Whoever has keys could open it: a backup could then delete from the vault.
+pub const WITHHELD: &str = "(hidden)";
 /// The roles that a key pair can have.
 pub const KEY_PAIR_ROLES: [&str; 4] = ["reader", "writer", "curator", "operator"];
 

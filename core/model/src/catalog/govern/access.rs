@@ -9,7 +9,7 @@ use crate::catalog::machine::{At, Machine, Stop};
 use crate::catalog::{Command, Error, Overlay, Rejection, View};
 use crate::ids::{Extent, Tenant, WallMillis};
 use crate::layout::NodeState;
-use crate::policy::Policy;
+use crate::policy::{Policy, key_pair::WITHHELD};
 use crate::wire::{frame, open, raw, v1};
 
 /// How long emergency access lasts.
@@ -37,7 +37,7 @@ fn statements(policy: &v1::Policy) -> Vec<String> {
         .oidc
         .clone()
         .map(|oidc| v1::Oidc { client_secret: oidc.client_secret.map(|_| "(hidden)".to_owned()), ..oidc });
-    let hidden = |pair: &v1::KeyPair| v1::KeyPair { sealed_secret: "(hidden)".to_owned(), ..pair.clone() };
+    let hidden = |pair: &v1::KeyPair| v1::KeyPair { sealed_secret: WITHHELD.to_owned(), ..pair.clone() };
     (policy.grants.iter().map(|grant| line("grant", grant)))
         .chain(policy.key_pairs.iter().map(|pair| line("key_pair", &hidden(pair))))
         .chain(policy.revoked.iter().map(|subject| line("revoked", subject)))
