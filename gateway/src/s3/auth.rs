@@ -121,7 +121,11 @@ impl S3Access for KeyPairs {
         let operation = request.s3_op().name().to_owned();
         // A form is signed by its fields, and its headers are not looked at.
         if operation != "PostObject" {
-            check_covered(&operation, request.uri(), request.headers(), self.client.env().wall().0)?;
+            check_covered(&operation, request.uri(), request.headers())?;
+        }
+        let owners = ["x-amz-expected-bucket-owner", "x-amz-source-expected-bucket-owner"];
+        if owners.iter().filter_map(|name| request.headers().get(*name)).any(|owner| owner != known.tenant.as_str()) {
+            return Err(s3_error!(AccessDenied, "the owner of these buckets is {}", known.tenant));
         }
         let extensions = request.extensions_mut();
         extensions.get().into_iter().for_each(Pass::admit);
@@ -173,19 +177,12 @@ pub fn with_hoisted<B>(mut request: http::Request<B>) -> http::Request<B> {
 
 /// Refuses a request that asks for more than its signature covers. `s3s` checks what was signed, not that all was: the holder of a link for
 /// one upload could add a header, and have any object copied. The kinds of signatures are tried in the order of `s3s`.
-fn check_covered(operation: &str, uri: &Uri, headers: &HeaderMap, now_millis: u64) -> S3Result<()> {
-    let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
-    let authorization = text(header::AUTHORIZATION.as_str()).unwrap_or_default();
+fn check_covered(operation: &str, uri: &Uri, headers: &HeaderMap) -> S3Result<()> {
+    let authorization = text(headers, "authorization").unwrap_or_default();
     let signed = match query(uri, "X-Amz-Signature") {
         _ if query(uri, "Signature").is_some() => return check_version_2(operation),
         Some(_) => query(uri, "X-Amz-SignedHeaders"),
-        None if authorization.starts_with("AWS ") && !authorization.contains("Credential=") => {
-            let date = text("x-amz-date").or_else(|| text("date")).unwrap_or_default().replace("+0000", "GMT");
-            let date =
-                Timestamp::parse(TimestampFormat::HttpDate, &date).map_err(|_| s3_error!(AccessDenied, "no date"))?;
-            let is_fresh = millis(&date).abs_diff(now_millis) <= SKEW_MILLIS_MAX;
-            return if is_fresh { check_version_2(operation) } else { Err(s3_error!(RequestTimeTooSkewed)) };
-        }
+        None if is_version_2(authorization) => return check_version_2(operation),
         // With a second list, anywhere, it could not be told which one was signed.
         None => match authorization.split("SignedHeaders=").collect::<Vec<_>>()[..] {
             [_, list] => list.split([',', ' ']).next().map(str::to_owned),
@@ -204,6 +201,28 @@ fn check_covered(operation: &str, uri: &Uri, headers: &HeaderMap, now_millis: u6
     }
 }
 
+fn text<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
+    headers.get(name).and_then(|value| value.to_str().ok())
+}
+
+fn is_version_2(authorization: &str) -> bool {
+    authorization.starts_with("AWS ") && !authorization.contains("Credential=")
+}
+
+/// Refuses a signature of version 2 that is not of about now. `s3s` would take one of any age.
+pub fn check_date(headers: &HeaderMap, now_millis: u64) -> S3Result<()> {
+    if !text(headers, "authorization").is_some_and(is_version_2) {
+        return Ok(());
+    }
+    let date =
+        text(headers, "x-amz-date").or_else(|| text(headers, "date")).unwrap_or_default().replace("+0000", "GMT");
+    match Timestamp::parse(TimestampFormat::HttpDate, &date).as_ref().map_or(0, millis) {
+        0 => Err(s3_error!(AccessDenied, "a signed request has a Date or an x-amz-date")),
+        date if date.abs_diff(now_millis) > SKEW_MILLIS_MAX => Err(s3_error!(RequestTimeTooSkewed)),
+        _ => Ok(()),
+    }
+}
+
 fn check_version_2(operation: &str) -> S3Result<()> {
     if OF_VERSION_2.contains(&operation) {
         return Ok(());
@@ -218,7 +237,8 @@ mod tests {
     fn is_let_in(operation: &str, uri: &str, headers: &[(&'static str, &str)]) -> bool {
         let pair =
             |(name, value): &(&'static str, &str)| (name.parse().expect("a name"), value.parse().expect("a value"));
-        check_covered(operation, &uri.parse().expect("an address"), &headers.iter().map(pair).collect(), 0).is_ok()
+        let headers = headers.iter().map(pair).collect();
+        check_date(&headers, 0).and(check_covered(operation, &uri.parse().expect("an address"), &headers)).is_ok()
     }
 
     #[test]
@@ -236,7 +256,7 @@ mod tests {
         let request = http::Request::put(format!("{link}&x-amz-tagging=a%3Db")).header("x-amz-tagging", "c=d").body(());
         let request = with_hoisted(request.expect("a request"));
         assert_eq!(Vec::from_iter(request.headers().values()), ["a=b"]);
-        assert!(check_covered("PutObject", request.uri(), request.headers(), 0).is_ok());
+        assert!(check_covered("PutObject", request.uri(), request.headers()).is_ok());
         assert!(is_let_in("PutObject", "/b/k?Signature=0", &[]));
         assert!(!is_let_in("PutObjectRetention", "/b/k?Signature=0&retention", &[]));
         let dated = |date| is_let_in("GetObject", "/b/k", &[("authorization", "AWS a:0"), ("date", date)]);

@@ -47,6 +47,11 @@ macro_rules! operations {
                 let (call, trail) = self.call(&request)?;
                 trail.follow(call.$name(request.input)).await.map(S3Response::new)
             })*
+
+            async fn head_object(&self, request: S3Request<dto::HeadObjectInput>) -> S3Result<S3Response<dto::HeadObjectOutput>> {
+                let (call, trail) = self.call(&request)?;
+                trail.follow(call.head_object(request.input)).await
+            }
         }
     };
 }
@@ -78,7 +83,6 @@ operations! {
     list_objects_v2(ListObjectsV2Input) -> ListObjectsV2Output;
     list_object_versions(ListObjectVersionsInput) -> ListObjectVersionsOutput;
     get_object(GetObjectInput) -> GetObjectOutput;
-    head_object(HeadObjectInput) -> HeadObjectOutput;
     get_object_attributes(GetObjectAttributesInput) -> GetObjectAttributesOutput;
     put_object(PutObjectInput) -> PutObjectOutput;
     copy_object(CopyObjectInput) -> CopyObjectOutput;

@@ -2,12 +2,15 @@
 //!
 //! **Invariants.** A deletion names its versions. So a proposal that arrives late, or twice, deletes nothing that was stored after it.
 
+use std::time::Duration;
+
 use futures::{StreamExt, stream};
 use pacsvault_model::{
     catalog::{Command, Outcome, SealedInstance, govern::bucket::Kind},
     documents::DELETE_MARKER,
     ids::ObjectKey,
     limits::{COMMANDS_PER_ENTRY_MAX, LIST_ROWS_MAX},
+    policy::key_pair::reaches,
     wire::v1,
 };
 use pacsvault_ports::peer::accepted;
@@ -23,6 +26,10 @@ use super::{
 const AT_ONCE: usize = 32;
 /// How often an object is looked up that others keep changing.
 const LOOKS_MAX: usize = 8;
+
+/// The retention clock moves some seconds after a retention has ended. For so long a deletion waits for it, and asks this often.
+const CLOCK_LAG_MILLIS: u64 = 5_000;
+const ASK_EVERY: Duration = Duration::from_millis(500);
 
 /// What is to be deleted, and what it must be.
 struct Doomed {
@@ -104,20 +111,45 @@ impl Call {
         bypass: bool,
     ) -> S3Result<Option<SealedInstance>> {
         let sealed = match self.version(bucket, &doomed.name, Some(id)).await {
-            Err(error) if *error.code() == S3ErrorCode::NoSuchVersion => return Ok(None),
+            Err(error) if *error.code() == S3ErrorCode::NoSuchVersion => {
+                return self.check_may_delete(bucket).map(|()| None);
+            }
             found => found?,
         };
         doomed.check(&sealed)?;
         let overrides = bypass && sealed.terms.retention.is_some_and(|retention| !retention.compliance);
-        match self.remove(&[&sealed]).await {
+        match self.remove_in_time(&sealed).await {
             // Only what needs overriding needs the role for it.
             Err(error) if overrides && *error.code() == S3ErrorCode::AccessDenied => {
                 let named = v1::VersionName { name: name_of(&sealed).to_owned(), version: sealed.version.0 };
                 self.change(bucket, Kind::Delete(named), S3ErrorCode::PreconditionFailed).await?;
             }
-            removed => removed.map(drop)?,
+            removed => removed?,
         }
         Ok(Some(sealed))
+    }
+
+    /// Deletes a version, also one whose retention has just ended.
+    async fn remove_in_time(&self, sealed: &SealedInstance) -> S3Result<()> {
+        let lag = || self.now_millis().checked_sub(sealed.terms.retention?.until_millis);
+        loop {
+            match self.remove(&[sealed]).await {
+                Err(error)
+                    if *error.code() == S3ErrorCode::AccessDenied
+                        && lag().is_some_and(|lag| lag < CLOCK_LAG_MILLIS) =>
+                {
+                    tokio::time::sleep(ASK_EVERY).await;
+                }
+                removed => return removed.map(drop),
+            }
+        }
+    }
+
+    /// Where there is nothing to delete, the vault is not asked. Who may not delete is refused all the same.
+    fn check_may_delete(&self, bucket: &str) -> S3Result<()> {
+        let grants = self.signer.iter().flat_map(|signer| &signer.pair.grants).filter(|grant| reaches(grant, bucket));
+        let may = grants.flat_map(|grant| &grant.roles).any(|role| role == "curator");
+        if may { Ok(()) } else { Err(s3_error!(AccessDenied, "deleting needs the role curator")) }
     }
 
     /// In a bucket without versioning. More than one version is there only after a restore, or through another door.
@@ -125,8 +157,11 @@ impl Call {
         for _ in 0..LOOKS_MAX {
             let all = self.versions((bucket, &doomed.name), |_| true, usize::MAX).await?;
             all.iter().filter(|version| version.is_current).try_for_each(|current| doomed.check(&current.sealed))?;
+            if all.is_empty() {
+                return self.check_may_delete(bucket);
+            }
             // The oldest first: none of them shows meanwhile.
-            if all.is_empty() || self.remove(&Vec::from_iter(all.iter().rev().map(|version| &version.sealed))).await? {
+            if self.remove(&Vec::from_iter(all.iter().rev().map(|version| &version.sealed))).await? {
                 return Ok(());
             }
         }

@@ -47,6 +47,9 @@ pub struct Description {
     /// Its parts, in runs: how many, and the bytes of each. Left out where there is no room.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub parts: Vec<(u32, u64)>,
+    /// Of each part, if the upload has named an algorithm. They are the first to be left out.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub part_checksums: Vec<String>,
 }
 
 /// A checksum in Base64. One of the checksums of parts ends with `-` and their count.
@@ -200,6 +203,12 @@ impl Description {
 
     pub fn matches(&self, condition: &dto::ETagCondition) -> bool {
         condition.as_etag().is_none_or(|etag| etag.value() == self.etag)
+    }
+
+    /// That of the part with this number, if it was kept.
+    pub fn part_checksum(&self, number: i32) -> Option<Checksum> {
+        let value = self.part_checksums.get(usize::try_from(number).ok()?.checked_sub(1)?)?;
+        Some(Checksum(self.checksum.as_ref()?.0, value.clone()))
     }
 
     /// Which bytes each part has; none of an object that came whole.

@@ -16,7 +16,7 @@ use s3s::{S3ErrorCode, S3Result, dto, s3_error};
 use super::{
     buckets::setting,
     call::{Call, Told, signed},
-    description::{is_marker, millis, name_of},
+    description::{is_marker, millis, name_of, timestamp},
     terms::{Tags, pair},
 };
 use crate::gateway::Gateway;
@@ -78,17 +78,29 @@ impl Filter {
     }
 }
 
-/// Whether so many days have passed. As in S3, they end at the next midnight UTC.
+/// When so many days have passed. As in S3, they end at the next midnight UTC.
+fn end_of(days: Option<i32>, since_millis: u64) -> Option<u64> {
+    Some((since_millis.div_ceil(DAY_MILLIS) + u64::try_from(days?).ok()?) * DAY_MILLIS)
+}
+
 fn has_passed(days: Option<i32>, since_millis: u64, now_millis: u64) -> bool {
-    let days = days.and_then(|days| u64::try_from(days).ok());
-    days.is_some_and(|days| (since_millis.div_ceil(DAY_MILLIS) + days) * DAY_MILLIS <= now_millis)
+    end_of(days, since_millis).is_some_and(|end| end <= now_millis)
+}
+
+/// When a current version expires that was stored at this time.
+fn expiry(expiration: &dto::LifecycleExpiration, stored_millis: u64) -> Option<u64> {
+    end_of(expiration.days, stored_millis).or(expiration.date.as_ref().map(millis))
+}
+
+/// The rules of a bucket that are enabled.
+fn enabled(bucket: &v1::BucketRecord) -> S3Result<Vec<(dto::LifecycleRule, Filter)>> {
+    let all: dto::BucketLifecycleConfiguration = setting(bucket, LIFECYCLE)?.unwrap_or_default();
+    let enabled = all.rules.into_iter().filter(|rule| rule.status.as_str() == dto::ExpirationStatus::ENABLED);
+    Ok(enabled.map(|rule| (rule.clone(), Filter::of(&rule))).collect())
 }
 
 fn is_due((rule, filter): &(dto::LifecycleRule, Filter), facts: &Facts<'_>, now_millis: u64) -> bool {
-    let expires = |it: &dto::LifecycleExpiration| {
-        has_passed(it.days, facts.stored_millis, now_millis)
-            || it.date.as_ref().is_some_and(|date| millis(date) <= now_millis)
-    };
+    let expires = |it: &dto::LifecycleExpiration| expiry(it, facts.stored_millis).is_some_and(|end| end <= now_millis);
     filter.picks(facts)
         && match facts.age {
             Age::Current => rule.expiration.as_ref().is_some_and(expires),
@@ -219,9 +231,25 @@ fn counted<T>(result: S3Result<T>) -> Option<T> {
 impl Call {
     async fn rules(&self, bucket: &str) -> S3Result<(v1::Versioning, Vec<(dto::LifecycleRule, Filter)>)> {
         let bucket = self.bucket(bucket).await?;
-        let all: dto::BucketLifecycleConfiguration = setting(&bucket, LIFECYCLE)?.unwrap_or_default();
-        let enabled = all.rules.into_iter().filter(|rule| rule.status.as_str() == dto::ExpirationStatus::ENABLED);
-        Ok((bucket.versioning(), enabled.map(|rule| (rule.clone(), Filter::of(&rule))).collect()))
+        Ok((bucket.versioning(), enabled(&bucket)?))
+    }
+
+    /// The header x-amz-expiration of a current version: when the first rule takes it, and which.
+    pub(super) fn expiration(
+        &self,
+        bucket: &v1::BucketRecord,
+        (name, size_bytes): (&str, u64),
+        terms: &v1::Terms,
+        stored_millis: u64,
+    ) -> Option<String> {
+        let rules = enabled(bucket).ok().filter(|rules| !rules.is_empty())?;
+        let facts = Facts { name, size_bytes, tags: self.tags(terms).ok()?, stored_millis, age: Age::Current };
+        let picking = rules.into_iter().filter(|(_, filter)| filter.picks(&facts));
+        let (end, id) = picking.filter_map(|(rule, _)| expiry(&rule.expiration?, stored_millis).zip(rule.id)).min()?;
+        let mut date = Vec::new();
+        timestamp(end).format(dto::TimestampFormat::HttpDate, &mut date).ok()?;
+        let id = String::from_iter(form_urlencoded::byte_serialize(id.as_bytes()));
+        Some(format!("expiry-date=\"{}\", rule-id=\"{id}\"", String::from_utf8_lossy(&date)))
     }
 
     async fn follow_rules(&self, bucket: &str) -> S3Result<()> {

@@ -2,7 +2,7 @@
 //!
 //! `chunks` checks the frames of bodies, `auth` says whose request it is, and `call` carries that to the vault. `buckets`, `list`, `read`, `write`, `multipart`, `delete` and `terms`
 //! are the operations. `description` is what is kept beside content. `cors` and `lifecycle` follow the settings of those names. `studies`
-//! shows studies as a bucket.
+//! shows studies as a bucket. `quirks` makes up for where `s3s` differs from S3.
 //!
 //! **Invariants.**
 //! - A write is answered with success on its receipt only, and only if its checksums were right before it was sealed.
@@ -19,6 +19,7 @@ mod description;
 pub mod lifecycle;
 mod list;
 mod multipart;
+mod quirks;
 mod read;
 pub mod studies;
 mod terms;
@@ -125,6 +126,7 @@ async fn answer(State(door): State<Arc<Door>>, mut request: Request) -> Response
     }
     response.headers_mut().extend(HeaderValue::from_str(id.as_str()).map(|id| (s3s::header::X_AMZ_REQUEST_ID, id)));
     let operation = seen.get().map_or_else(|| "none".to_owned(), |seen| seen.operation.clone());
+    let response = quirks::reworded(response, &operation, id.as_str()).await;
     let status = response.status().as_str().to_owned();
     metrics::histogram!("pacsvault_gateway_s3_request_seconds", "operation" => operation.clone())
         .record(began.elapsed());
@@ -138,6 +140,8 @@ impl Door {
         let is_form = request.method() == Method::POST && media_type.is_some_and(|it| it.starts_with(b"multipart/"));
         let busy = |_| s3_error!(SlowDown, "too many forms are being uploaded; try again, or use a presigned PUT");
         let _turn = is_form.then(|| self.forms.try_acquire()).transpose().map_err(busy)?;
+        auth::check_date(request.headers(), self.gateway.client.env().wall().0)?;
+        let request = if is_form { quirks::with_file_name(request).await? } else { request };
         let answered =
             self.service.call(chunks::checked(auth::with_hoisted(request)).map(s3s::Body::http_body_unsync)).await;
         Ok(answered.map_err(|_| s3_error!(InternalError))?.map(axum::body::Body::new))

@@ -142,13 +142,19 @@ fn joined(key: &ObjectKey, id: &str, plan: Plan, parts: &[(SealedInstance, Descr
         made.ok_or_else(|| s3_error!(InvalidPart, "a part has a checksum of another algorithm than its upload"))
     };
     let runs = parts.chunk_by(|(one, _), (next, _)| one.seal.size_bytes == next.seal.size_bytes);
-    let description = Description {
+    let of_part =
+        |(_, part): &(_, Description)| part.checksum.clone().filter(|it| Some(it.0) == plan.algorithm).map(|it| it.1);
+    let mut description = Description {
+        part_checksums: parts.iter().map(of_part).collect::<Option<_>>().unwrap_or_default(),
         etag: joined_etag(parts.iter().map(|(_, part)| part.etag.as_str())),
         checksum: plan.algorithm.filter(|_| plan.is_composite).map(composite).transpose()?,
         upload: id.to_owned(),
         parts: runs.map(|run| (signed(run.len() as u64), run[0].0.seal.size_bytes)).collect(),
         ..plan.description
     };
+    if !description.fits(key) {
+        description.part_checksums.clear();
+    }
     Ok(if description.fits(key) { description } else { Description { parts: Vec::new(), ..description } })
 }
 

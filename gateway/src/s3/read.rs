@@ -18,11 +18,11 @@ use pacsvault_ports::{
     peer::{Class, Freshness},
     trail::Trail,
 };
-use s3s::{S3Error, S3ErrorCode, S3Result, dto, s3_error};
+use s3s::{S3Error, S3ErrorCode, S3Response, S3Result, dto, s3_error};
 
 use super::{
     call::{Call, Told, signed},
-    description::{Checksum, Description, is_marker, millis, timestamp, version_id, with_checksum},
+    description::{Checksum, Description, is_marker, millis, name_of, timestamp, version_id, with_checksum},
     studies,
     terms::{legal_hold_status, mode_of},
 };
@@ -195,7 +195,9 @@ impl Call {
         Conditions { if_match, if_none_match, if_modified_since, if_unmodified_since }.check(&sealed, &description)?;
         let (part, header) = (part?, |name: &str| description.headers.get(name).cloned());
         let range = part.clone().unwrap_or(0..size_bytes);
-        let checksum = description.checksum.as_ref().filter(|_| input.checksum_mode.is_some() && part.is_none());
+        let of_part = input.part_number.and_then(|number| description.part_checksum(number));
+        let checksum = if part.is_some() { &of_part } else { &description.checksum };
+        let checksum = checksum.as_ref().filter(|_| input.checksum_mode.is_some());
         let (terms, parts) = (&sealed.terms, description.part_ranges().count() as u64);
         let output = dto::GetObjectOutput {
             accept_ranges: Some("bytes".to_owned()),
@@ -211,7 +213,7 @@ impl Call {
             content_type: header("content-type").or_else(|| Some("binary/octet-stream".to_owned())),
             expires: header("expires").and_then(|millis| millis.parse().ok()).map(timestamp),
             metadata: Some(description.metadata.clone().into_iter().collect()),
-            checksum_type: checksum.map(Checksum::kind),
+            checksum_type: checksum.and(description.checksum.as_ref()).map(Checksum::kind),
             parts_count: (input.part_number.is_some() && parts > 0).then(|| signed(parts)),
             tag_count: Some(signed(self.tags(terms)?.len() as u64)).filter(|count| *count > 0),
             object_lock_mode: terms.retention.map(|it| dto::ObjectLockMode::from_static(mode_of(it.compliance))),
@@ -234,14 +236,21 @@ impl Call {
         Ok(dto::GetObjectOutput { body: Some(s3s::Body::http_body_unsync(body).into()), ..output })
     }
 
-    pub async fn head_object(&self, input: dto::HeadObjectInput) -> S3Result<dto::HeadObjectOutput> {
+    /// With a header that `s3s` has no field for.
+    pub async fn head_object(&self, input: dto::HeadObjectInput) -> S3Result<S3Response<dto::HeadObjectOutput>> {
+        let (name, is_current) = (input.bucket.clone(), input.version_id.is_none());
         let asked = retyped!(input => GetObjectInput: bucket key version_id range part_number checksum_mode sse_customer_algorithm
             if_match if_none_match if_modified_since if_unmodified_since);
-        let (head, ..) = self.head(asked).await?;
-        Ok(retyped!(head => HeadObjectOutput: accept_ranges content_length content_range e_tag last_modified version_id
+        let ((head, sealed, _), bucket) = futures::try_join!(self.head(asked), self.bucket(&name))?;
+        let expiration =
+            self.expiration(&bucket, (name_of(&sealed), sealed.seal.size_bytes), &sealed.terms, sealed.time.0);
+        let tag_count = head.tag_count.map(|count| (s3s::header::X_AMZ_TAGGING_COUNT, count.into()));
+        let output = retyped!(head => HeadObjectOutput: accept_ranges content_length content_range e_tag last_modified version_id
             cache_control content_disposition content_encoding content_language content_type expires metadata parts_count
             checksum_type checksum_crc32 checksum_crc32c checksum_crc64nvme checksum_sha1 checksum_sha256
-            object_lock_mode object_lock_retain_until_date object_lock_legal_hold_status server_side_encryption))
+            object_lock_mode object_lock_retain_until_date object_lock_legal_hold_status server_side_encryption);
+        let output = dto::HeadObjectOutput { expiration: expiration.filter(|_| is_current), ..output };
+        Ok(S3Response::with_headers(output, tag_count.into_iter().collect()))
     }
 
     pub async fn get_object_attributes(
@@ -260,10 +269,10 @@ impl Call {
         });
         let (after, most) = (input.part_number_marker.unwrap_or(0), input.max_parts.unwrap_or(1_000));
         let behind = (1..).zip(description.part_ranges()).filter(|(number, _)| *number > after);
-        let part = |(number, range): (i32, Range<u64>)| dto::ObjectPart {
-            part_number: Some(number),
-            size: Some(signed(range.end - range.start)),
-            ..Default::default()
+        let part = |(number, range): (i32, Range<u64>)| {
+            let size = Some(signed(range.end - range.start));
+            let part = dto::ObjectPart { part_number: Some(number), size, ..Default::default() };
+            with_checksum!(description.part_checksum(number).as_ref(), part)
         };
         let parts: Vec<_> = behind.take(usize::try_from(most).unwrap_or(0)).map(part).collect();
         let (count, last) =

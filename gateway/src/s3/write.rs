@@ -197,6 +197,10 @@ impl Call {
         description: Description,
         options: v1::PutOptions,
     ) -> S3Result<Stored> {
+        // `s3s` takes an empty header for none.
+        if self.headers.get("content-md5").is_some_and(http::HeaderValue::is_empty) {
+            return Err(s3_error!(InvalidDigest));
+        }
         let is_md5 = |text| BASE64_STANDARD.decode(text).ok().filter(|md5| md5.len() == 16);
         let algorithm = content.checksum.as_ref().map(|given| given.0).or(content.algorithm);
         let digests = Digests {
@@ -292,15 +296,18 @@ impl Call {
             return Err(s3_error!(NotImplemented, "appending is not supported"));
         }
         let (key, asked) = (self.key(&input.bucket, &input.key)?, asked!(input));
-        let (description, terms) = self.describe(&self.bucket_for(&input.bucket, &asked).await?, &key, asked)?;
+        let bucket = self.bucket_for(&input.bucket, &asked).await?;
+        let (description, terms) = self.describe(&bucket, &key, asked)?;
         let expected = self.expected(&key, input.if_match.as_ref(), input.if_none_match.as_ref()).await?;
         let (algorithm, checksum) = (Algorithm::named(input.checksum_algorithm.as_ref())?, checksum_in!(input)?);
         let content =
             Content { md5: input.content_md5, algorithm, checksum, ..Content::sent(input.body, input.content_length) };
-        let options = v1::PutOptions { expected, terms: Some(terms), upload: None };
+        let options = v1::PutOptions { expected, terms: Some(terms.clone()), upload: None };
         let stored = self.store((key, description.clone().media_type()), content, description, options).await?;
         let checksum = stored.description.checksum.as_ref();
+        let receipt = &stored.acked.receipt;
         let output = dto::PutObjectOutput {
+            expiration: self.expiration(&bucket, (&input.key, receipt.size_bytes), &terms, receipt.time.0),
             e_tag: stored.description.e_tag(),
             version_id: stored.version_id(),
             checksum_type: checksum.map(Checksum::kind),

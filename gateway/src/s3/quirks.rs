@@ -1,0 +1,70 @@
+//! Where `s3s` differs from S3 in what clients rely on: the name of the file in a form, and the words of some answers.
+
+use axum::{body::Body, extract::Request, response::Response};
+use bytes::Bytes;
+use futures::{StreamExt, TryStreamExt, stream};
+use http::{StatusCode, header};
+use s3s::{S3Result, s3_error};
+
+/// Most bytes of a form before its file. S3 takes 20 KB.
+const FIELDS_BYTES_MAX: usize = 64 << 10;
+/// Longest name of that file: that of a key.
+const NAME_BYTES_MAX: usize = 1 << 10;
+const FILE_NAME: &str = "${filename}";
+
+/// Where the line of a form's file ends, and the name in it. `None` while that has not come.
+fn file_in(form: &[u8]) -> Option<(usize, String)> {
+    let mut end = 0;
+    form.split_inclusive(|byte| *byte == b'\n').find_map(|line| {
+        end += line.len();
+        let line = std::str::from_utf8(line).ok()?.strip_suffix("\r\n")?;
+        let (_, more) = line.split_once(':').filter(|(name, _)| name.eq_ignore_ascii_case("content-disposition"))?;
+        let value = |name: &str| more.split_once(&format!(" {name}=\""))?.1.split('"').next();
+        value("name").filter(|name| name.eq_ignore_ascii_case("file"))?;
+        // Some browsers send the whole path.
+        Some((end, value("filename").unwrap_or_default().rsplit(['/', '\\']).next()?.to_owned()))
+    })
+}
+
+/// The same form with the name of its file in place of `${filename}`. Else all uploads by one policy would overwrite one key.
+pub async fn with_file_name(request: Request) -> S3Result<Request> {
+    let (head, body) = request.into_parts();
+    let (mut rest, mut read) = (body.into_data_stream(), Vec::new());
+    while let Some(piece) = rest.try_next().await.map_err(|_| s3_error!(IncompleteBody))? {
+        read.extend_from_slice(&piece);
+        // Only a new line can change the answer.
+        let file = piece.contains(&b'\n').then(|| file_in(&read[..read.len().min(FIELDS_BYTES_MAX)])).flatten();
+        match file {
+            Some((end, name)) if name.len() <= NAME_BYTES_MAX => {
+                let fields = std::str::from_utf8(&read[..end]).map_err(|_| s3_error!(MalformedPOSTRequest))?;
+                read = [fields.replace(FILE_NAME, &name).as_bytes(), &read[end..]].concat();
+                break;
+            }
+            Some(_) => return Err(s3_error!(KeyTooLongError)),
+            None if read.len() > FIELDS_BYTES_MAX => return Err(s3_error!(MaxPostPreDataLengthExceededError)),
+            None => {}
+        }
+    }
+    Ok(Request::from_parts(head, Body::from_stream(stream::iter([Ok(Bytes::from(read))]).chain(rest))))
+}
+
+/// The same answer as S3 words it: an error names its request, a form against its policy is denied, and the ETag among attributes has
+/// no quotes.
+pub async fn reworded(response: Response, operation: &str, request_id: &str) -> Response {
+    let is_error = response.status().is_client_error() || response.status().is_server_error();
+    if !is_error && operation != "GetObjectAttributes" {
+        return response;
+    }
+    let (mut head, body) = response.into_parts();
+    // Both kinds are XML that is in memory already.
+    let body = axum::body::to_bytes(body, usize::MAX).await.unwrap_or_default();
+    let mut text = String::from_utf8_lossy(&body)
+        .replace("</Error>", &format!("<RequestId>{request_id}</RequestId></Error>"))
+        .replace("<ETag>\"", "<ETag>")
+        .replace("\"</ETag>", "</ETag>");
+    if ["<Message>Policy condition ", "<Message>Bucket in form field "].iter().any(|start| text.contains(start)) {
+        (head.status, text) = (StatusCode::FORBIDDEN, text.replacen("InvalidPolicyDocument", "AccessDenied", 1));
+    }
+    head.headers.remove(header::CONTENT_LENGTH);
+    Response::from_parts(head, text.into())
+}
