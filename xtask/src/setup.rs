@@ -61,6 +61,12 @@ pub const RSYSLOG: Tool = Tool("rsyslogd", &["rsyslog", "rsyslog-gnutls"]);
 pub const RESTIC: Tool = Tool("restic", &["restic"]);
 /// Keeps a backup behind SFTP.
 pub const OPENSSH: Tool = Tool("sshd", &["openssh-server", "openssh-client"]);
+/// Copies buckets, as docs/from-minio.md says.
+pub const RCLONE: Tool = Tool("rclone", &["rclone"]);
+/// Picks from JSON in the commands of documents.
+pub const JQ: Tool = Tool("jq", &["jq"]);
+/// Gives a process a wrong clock.
+pub const FAKETIME: Tool = Tool("faketime", &["faketime"]);
 /// A browser.
 pub const CHROMIUM: Tool = Tool("chromium", &["chromium", "fonts-dejavu-core"]);
 

@@ -45,6 +45,9 @@ pub fn run(options: &TestOptions) -> anyhow::Result<()> {
     setup::RSYSLOG.provide();
     setup::RESTIC.provide();
     setup::OPENSSH.provide();
+    setup::RCLONE.provide();
+    setup::JQ.provide();
+    setup::FAKETIME.provide();
     let seed = options.seed.unwrap_or_else(|| if options.full { seed_of_now() } else { seed_of_commit() });
     eprintln!("property tests draw from seed {seed}; to repeat: cargo xtask test --seed {seed}");
     let mut environment = environment();
