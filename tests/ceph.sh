@@ -4,10 +4,11 @@
 # BlueStore best. Without encryption and authentication.
 #
 # usage: tests/ceph.sh up DIR    makes and starts it, about 90 s; DIR/pids has a line for each of its processes
+#        tests/ceph.sh s3 DIR    adds radosgw, with content in such a pool; DIR/s3-url says where. Key and secret are `bench`
 #        tests/ceph.sh down DIR  ends it and removes DIR
-# Needs Debian's ceph-mon, ceph-mgr, ceph-osd, ceph-common and uuid-runtime.
+# Needs Debian's ceph-mon, ceph-mgr, ceph-osd, ceph-common and uuid-runtime; for s3 also radosgw.
 set -euo pipefail
-[ $# -eq 2 ] || { sed -n '2,8s/^# \{0,1\}//p' "$0" >&2; exit 2; }
+[ $# -eq 2 ] || { sed -n '2,9s/^# \{0,1\}//p' "$0" >&2; exit 2; }
 dir=$2
 ceph() { command ceph -c "$dir/ceph.conf" --connect-timeout 20 "$@"; }
 
@@ -59,6 +60,8 @@ osd_class_update_on_start = false
 osd_memory_target = 1073741824
 bluestore_block_size = $((gib << 30))
 mon_data_avail_crit = 1
+osd_pool_default_pg_num = 8
+osd_pool_default_pg_autoscale_mode = off
 CONF
     monmaptool --create --clobber --add a "127.0.0.1:$port" --fsid "$fsid" "$dir/monmap" >/dev/null
     ceph-mon -c "$dir/ceph.conf" --mkfs -i a --monmap "$dir/monmap" >"$dir/mkfs.out" 2>&1
@@ -91,8 +94,19 @@ CONF
     return 1
 }
 
+s3() {
+    local port=$((20000 + RANDOM % 10000))
+    ceph osd pool rename bench default.rgw.buckets.data
+    ceph osd pool application enable default.rgw.buckets.data rgw --yes-i-really-mean-it
+    radosgw-admin -c "$dir/ceph.conf" user create --uid bench --display-name bench --access-key bench --secret bench
+    start rgw radosgw --rgw-frontends "beast endpoint=127.0.0.1:$port" --rgw-data "$dir" --debug-rgw 0 --ms-mon-client-mode crc
+    echo "http://127.0.0.1:$port" >"$dir/s3-url"
+    curl --silent --fail --retry 60 --retry-delay 1 --retry-connrefused "http://127.0.0.1:$port" || { cat "$dir/rgw.out"; return 1; }
+}
+
 case $1 in
     up) up >"$dir.log" 2>&1 || { tail -5 "$dir.log" >&2; down; exit 1; } ;;
+    s3) s3 >"$dir.log" 2>&1 || { tail -5 "$dir.log" >&2; exit 1; } ;;
     down) down; rm -f "$dir.log" ;;
-    *) echo "up or down, not $1" >&2; exit 2 ;;
+    *) echo "up, s3 or down, not $1" >&2; exit 2 ;;
 esac

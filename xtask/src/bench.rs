@@ -13,7 +13,7 @@ use serde_json::Value;
 
 use crate::{
     beside::{self, Peer},
-    heal, setup, tools, watch,
+    beside_s3, heal, setup, tools, watch,
 };
 
 /// What to measure.
@@ -46,6 +46,8 @@ enum Part {
     Plan,
     /// What one operation costs: processor time of small writes, the wait of a single client, and a node that idles.
     Cost,
+    /// S3 beside another store, in turn: puts, gets, an upload in parts, listing.
+    S3(beside_s3::Options),
     /// Searches among a million studies, and making their database anew.
     Search,
     /// A catalog of a million instances, and of ten times as many, again and again.
@@ -65,6 +67,11 @@ pub fn run(options: &Options) -> anyhow::Result<()> {
         Some(Part::Search) => return in_target("search_bench", &[]),
         Some(Part::Growth { instances }) => return in_target("growth_bench", &[&instances.to_string()]),
         Some(Part::Cost) => return cost(),
+        Some(Part::S3(options)) => {
+            tools::build()?;
+            heading()?;
+            return beside_s3::run(options);
+        }
         None => {}
     }
     tools::build()?;

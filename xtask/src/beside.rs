@@ -32,12 +32,13 @@ struct Row {
 }
 
 /// A Ceph cluster, until dropped.
-struct Ceph {
+pub struct Ceph {
     dir: PathBuf,
 }
 
 impl Ceph {
-    fn start() -> anyhow::Result<Self> {
+    /// Makes and starts it.
+    pub fn start() -> anyhow::Result<Self> {
         for program in ["ceph-mon", "ceph-mgr", "ceph-osd", "rados", "uuidgen"] {
             ensure!(
                 tools::on_path(program),
@@ -48,6 +49,12 @@ impl Ceph {
         println!("making a Ceph cluster, which writes 24 GiB of disks first …");
         ceph.script("up")?;
         Ok(ceph)
+    }
+
+    /// Starts its object gateway, and returns the URL. The access key and the secret are both `bench`.
+    pub fn serve_s3(&self) -> anyhow::Result<String> {
+        self.script("s3")?;
+        Ok(fs::read_to_string(self.dir.join("s3-url"))?.trim().to_owned())
     }
 
     fn script(&self, verb: &str) -> anyhow::Result<()> {

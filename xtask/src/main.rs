@@ -5,6 +5,7 @@
 
 mod bench;
 mod beside;
+mod beside_s3;
 mod bugs;
 mod check;
 mod console;
