@@ -32,10 +32,11 @@ use std::{
 
 use axum::{
     Router,
+    body::HttpBody,
     extract::{Request, State},
     response::Response,
 };
-use http::{HeaderValue, Method, StatusCode, header};
+use http::{HeaderValue, Method, StatusCode, Version, header};
 use pacsvault_ports::trail::{RequestId, Trail};
 use s3s::{
     S3Error, S3Result,
@@ -107,6 +108,7 @@ async fn answer(State(door): State<Arc<Door>>, mut request: Request) -> Response
     let (began, seen) = (Instant::now(), Arc::new(OnceLock::<Seen>::new()));
     let id = RequestId::new(door.gateway.client.env().random());
     request.extensions_mut().insert(seen.clone());
+    let brings_body = request.version() < Version::HTTP_2 && !request.body().is_end_stream();
     let answered = Trail::of(id.clone(), "S3").follow(async {
         let asked = cors::Asked::of(&request, &door.domains);
         if request.method() == Method::OPTIONS {
@@ -121,6 +123,10 @@ async fn answer(State(door): State<Arc<Door>>, mut request: Request) -> Response
         response
     });
     let mut response = answered.await;
+    // A body that was not read ends its connection. A client that is not told so loses its next request.
+    if brings_body && !response.status().is_success() {
+        response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
+    }
     if response.status() == StatusCode::OK && response.headers().contains_key(header::CONTENT_RANGE) {
         *response.status_mut() = StatusCode::PARTIAL_CONTENT;
     }

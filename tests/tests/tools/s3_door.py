@@ -182,6 +182,9 @@ def browsers():
         form = "".join(f'--b\r\nContent-Disposition: form-data; name="{name}"\r\n\r\n{value}\r\n' for name, value in fields.items())
         assert http("POST", PLAIN + "/web", f"{form}--b--\r\n".encode(), Content_Type="multipart/form-data; boundary=b")[0] == status
     assert it.keys() == ["a b", "in/a.txt"] and it.read("in/a.txt") == b"${filename}"
+    with socket.create_connection(PLAIN.removeprefix("http://").split(":"), timeout=60) as link:
+        link.sendall(b"PUT /web/a HTTP/1.1\r\nhost: s3.test\r\nexpect: 100-continue\r\ncontent-length: 9\r\n\r\n")
+        assert b"connection: close" in link.recv(4096), "the client would send its next request into a closed connection"
     ask = lambda origin, method: http("OPTIONS", put, Origin=origin, Access_Control_Request_Method=method)
     assert ask(page, "PUT")[0] == 403
     it.put_bucket_cors(CORSConfiguration={"CORSRules": [{"AllowedOrigins": ["https://*.example.org"], "AllowedMethods": ["GET", "PUT"]}]})
