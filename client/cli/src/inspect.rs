@@ -148,7 +148,11 @@ fn id<T: FromStr<Err = ids::Error>>(text: &str) -> Result<T, Failure> {
 
 /// A study, `@bucket`, or `@bucket/beginning` of names.
 fn collection(text: &str) -> Result<Scope, Failure> {
-    let Some(text) = text.strip_prefix('@') else { return Ok(Scope::Study(id(text)?)) };
+    let Some(text) = text.strip_prefix('@') else {
+        return id(text)
+            .map(Scope::Study)
+            .map_err(|failure| failure.hint("a study is named by its UID, a bucket as @BUCKET"));
+    };
     let (bucket, prefix) = text.split_once('/').unwrap_or((text, ""));
     Ok(Scope::Bucket { bucket: id(bucket)?, prefix: prefix.to_owned() })
 }
@@ -156,7 +160,9 @@ fn collection(text: &str) -> Result<Scope, Failure> {
 /// Reads `tenant/study/…` or `tenant/@bucket/…`; the tenant may be left out.
 pub fn parse_key(text: &str, tenant: &Tenant) -> Result<ObjectKey, Failure> {
     let key = text.parse().or_else(|error| format!("{tenant}/{text}").parse().map_err(|_| error));
-    key.map_err(|error| Failure::usage(format!("{error}")).hint("`pacsvault ls STUDY` prints keys"))
+    key.map_err(|error| {
+        Failure::usage(format!("{error}")).hint("`pacsvault ls STUDY` prints keys; an object of S3 is @BUCKET/KEY")
+    })
 }
 
 /// What a text names: a study, `@bucket` or `@bucket/folder/`, else one object, whose tenant may be left out.

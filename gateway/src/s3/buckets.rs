@@ -198,6 +198,22 @@ impl Call {
         Ok(dto::GetBucketEncryptionOutput { server_side_encryption_configuration })
     }
 
+    /// Asking for what every bucket has changes nothing.
+    pub async fn put_bucket_encryption(
+        &self,
+        input: dto::PutBucketEncryptionInput,
+    ) -> S3Result<dto::PutBucketEncryptionOutput> {
+        self.bucket(&input.bucket).await?;
+        let rules = input.server_side_encryption_configuration.rules;
+        let mut asked = rules.iter().filter_map(|rule| rule.apply_server_side_encryption_by_default.as_ref());
+        if asked
+            .any(|it| it.sse_algorithm.as_str() != dto::ServerSideEncryption::AES256 || it.kms_master_key_id.is_some())
+        {
+            return Err(s3_error!(NotImplemented, "everything is encrypted with the vault's own keys: AES256"));
+        }
+        Ok(dto::PutBucketEncryptionOutput::default())
+    }
+
     pub async fn get_bucket_policy(&self, input: dto::GetBucketPolicyInput) -> S3Result<dto::GetBucketPolicyOutput> {
         self.bucket(&input.bucket).await?;
         Err(s3_error!(NoSuchBucketPolicy))

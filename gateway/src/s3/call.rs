@@ -68,6 +68,7 @@ operations! {
     put_bucket_tagging(PutBucketTaggingInput) -> PutBucketTaggingOutput;
     delete_bucket_tagging(DeleteBucketTaggingInput) -> DeleteBucketTaggingOutput;
     get_bucket_encryption(GetBucketEncryptionInput) -> GetBucketEncryptionOutput;
+    put_bucket_encryption(PutBucketEncryptionInput) -> PutBucketEncryptionOutput;
     get_bucket_policy(GetBucketPolicyInput) -> GetBucketPolicyOutput;
     get_bucket_acl(GetBucketAclInput) -> GetBucketAclOutput;
     put_bucket_acl(PutBucketAclInput) -> PutBucketAclOutput;

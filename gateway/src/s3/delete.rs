@@ -77,6 +77,7 @@ impl Call {
     }
 
     async fn delete(&self, bucket: &v1::BucketRecord, doomed: &Doomed, bypass: bool) -> S3Result<dto::DeletedObject> {
+        self.check_may_delete(&bucket.name)?;
         let key = self.key(&bucket.name, &doomed.name)?;
         let deleted = dto::DeletedObject { key: Some(doomed.name.clone()), ..Default::default() };
         let marker = match &doomed.version_id {
@@ -111,9 +112,7 @@ impl Call {
         bypass: bool,
     ) -> S3Result<Option<SealedInstance>> {
         let sealed = match self.version(bucket, &doomed.name, Some(id)).await {
-            Err(error) if *error.code() == S3ErrorCode::NoSuchVersion => {
-                return self.check_may_delete(bucket).map(|()| None);
-            }
+            Err(error) if *error.code() == S3ErrorCode::NoSuchVersion => return Ok(None),
             found => found?,
         };
         doomed.check(&sealed)?;
@@ -149,7 +148,7 @@ impl Call {
     fn check_may_delete(&self, bucket: &str) -> S3Result<()> {
         let grants = self.signer.iter().flat_map(|signer| &signer.pair.grants).filter(|grant| reaches(grant, bucket));
         let may = grants.flat_map(|grant| &grant.roles).any(|role| role == "curator");
-        if may { Ok(()) } else { Err(s3_error!(AccessDenied, "deleting needs the role curator")) }
+        if may { Ok(()) } else { Err(s3_error!(AccessDenied, "deleting needs the role curator in bucket {bucket}")) }
     }
 
     /// In a bucket without versioning. More than one version is there only after a restore, or through another door.
@@ -158,7 +157,7 @@ impl Call {
             let all = self.versions((bucket, &doomed.name), |_| true, usize::MAX).await?;
             all.iter().filter(|version| version.is_current).try_for_each(|current| doomed.check(&current.sealed))?;
             if all.is_empty() {
-                return self.check_may_delete(bucket);
+                return Ok(());
             }
             // The oldest first: none of them shows meanwhile.
             if self.remove(&Vec::from_iter(all.iter().rev().map(|version| &version.sealed))).await? {

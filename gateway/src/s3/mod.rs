@@ -64,6 +64,7 @@ struct Door {
     key_pairs: KeyPairs,
     domains: Domains,
     forms: Semaphore,
+    region: Arc<str>,
 }
 
 /// The names under which a bucket may stand in front of ours. Under every other name it stands in the path.
@@ -89,17 +90,17 @@ impl S3Host for Domains {
 /// The certificate cannot be used.
 pub async fn serve(gateway: Arc<Gateway>, listener: TcpListener, settings: S3) -> anyhow::Result<()> {
     let (key_pairs, domains) = (KeyPairs::new(gateway.client.clone()), Domains(settings.domains.into()));
+    let region: Arc<str> = settings.region.into();
     let mut limits = S3Config::default();
     (limits.post_object_max_file_size, limits.xml_max_body_size) = (FORM_FILE_BYTES_MAX, XML_BYTES_MAX);
     limits.form_max_fields_size = XML_BYTES_MAX;
-    let mut builder =
-        S3ServiceBuilder::new(call::Operations { gateway: gateway.clone(), region: settings.region.into() });
+    let mut builder = S3ServiceBuilder::new(call::Operations { gateway: gateway.clone(), region: region.clone() });
     builder.set_config(Arc::new(StaticConfigProvider::new(Arc::new(limits))));
     builder.set_auth(key_pairs.clone());
     builder.set_access(key_pairs.clone());
     builder.set_host(domains.clone());
     let (service, forms) = (builder.build(), Semaphore::new(FORMS_MAX));
-    let door = Arc::new(Door { gateway: gateway.clone(), service, key_pairs, domains, forms });
+    let door = Arc::new(Door { gateway: gateway.clone(), service, key_pairs, domains, forms, region });
     https::serve(&gateway, listener, settings.tls, Router::new().fallback(answer).with_state(door)).await
 }
 
@@ -132,7 +133,7 @@ async fn answer(State(door): State<Arc<Door>>, mut request: Request) -> Response
     }
     response.headers_mut().extend(HeaderValue::from_str(id.as_str()).map(|id| (s3s::header::X_AMZ_REQUEST_ID, id)));
     let operation = seen.get().map_or_else(|| "none".to_owned(), |seen| seen.operation.clone());
-    let response = quirks::reworded(response, &operation, id.as_str()).await;
+    let response = quirks::reworded(response, &operation, id.as_str(), &door.region).await;
     let status = response.status().as_str().to_owned();
     metrics::histogram!("pacsvault_gateway_s3_request_seconds", "operation" => operation.clone())
         .record(began.elapsed());

@@ -11,6 +11,19 @@ const FIELDS_BYTES_MAX: usize = 64 << 10;
 /// Longest name of that file: that of a key.
 const NAME_BYTES_MAX: usize = 1 << 10;
 const FILE_NAME: &str = "${filename}";
+/// For errors that come without words. Clients would print "Unknown".
+const MESSAGES: [(&str, &str); 7] = [
+    (
+        "SignatureDoesNotMatch",
+        "the signature is not of this request: check the secret, and that no proxy changes the host or the path",
+    ),
+    ("RequestTimeTooSkewed", "the clocks of client and gateway are more than 15 minutes apart"),
+    ("NoSuchBucket", "the tenant of this key pair has no such bucket"),
+    ("NoSuchKey", "no object has this key"),
+    ("NoSuchVersion", "the object has no such version"),
+    ("NoSuchUpload", "the upload was completed or aborted, or never begun"),
+    ("PreconditionFailed", "the object is not as the condition says"),
+];
 
 /// Where the line of a form's file ends, and the name in it. `None` while that has not come.
 fn file_in(form: &[u8]) -> Option<(usize, String)> {
@@ -48,9 +61,9 @@ pub async fn with_file_name(request: Request) -> S3Result<Request> {
     Ok(Request::from_parts(head, Body::from_stream(stream::iter([Ok(Bytes::from(read))]).chain(rest))))
 }
 
-/// The same answer as S3 words it: an error names its request, a form against its policy is denied, and the ETag among attributes has
+/// The same answer as S3 words it: an error names its request, a form against its policy is denied, a wrong region is told the right one, and the ETag among attributes has
 /// no quotes.
-pub async fn reworded(response: Response, operation: &str, request_id: &str) -> Response {
+pub async fn reworded(response: Response, operation: &str, request_id: &str, region: &str) -> Response {
     let is_error = response.status().is_client_error() || response.status().is_server_error();
     if !is_error && operation != "GetObjectAttributes" {
         return response;
@@ -64,6 +77,20 @@ pub async fn reworded(response: Response, operation: &str, request_id: &str) -> 
         .replace("\"</ETag>", "</ETag>");
     if ["<Message>Policy condition ", "<Message>Bucket in form field "].iter().any(|start| text.contains(start)) {
         (head.status, text) = (StatusCode::FORBIDDEN, text.replacen("InvalidPolicyDocument", "AccessDenied", 1));
+    }
+    if text.contains("<Message>invalid credential region") {
+        let told =
+            format!("a region has small letters, digits and '-': take {region}</Message><Region>{region}</Region>");
+        text = text.replacen("InvalidRequest", "AuthorizationHeaderMalformed", 1).replacen(
+            "</Message>",
+            &format!("; {told}"),
+            1,
+        );
+    }
+    if let Some((_, message)) = MESSAGES.iter().find(|(code, _)| text.contains(&format!("<Code>{code}</Code>")))
+        && !text.contains("<Message>")
+    {
+        text = text.replacen("</Code>", &format!("</Code><Message>{message}</Message>"), 1);
     }
     head.headers.remove(header::CONTENT_LENGTH);
     Response::from_parts(head, text.into())

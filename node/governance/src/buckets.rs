@@ -5,7 +5,7 @@ use pacsvault_model::{
         Rejection,
         govern::{
             BUCKETS_VERSION,
-            bucket::{self, Kind, RESERVED},
+            bucket::{self, Kind, RESERVED, STUDIES},
             listing,
         },
     },
@@ -45,6 +45,16 @@ pub(crate) fn needs(kind: &Kind) -> Vec<Need> {
         Kind::BeginUpload(_) => vec![Need::STORE],
         Kind::AbortUpload(_) => vec![Need::of("store", &["writer", "curator"])],
     }
+}
+
+/// Tells that a key pair may not, and what to do.
+pub(crate) fn lacks(subject: &str, need: Need, bucket: &str) -> String {
+    let (name, role) =
+        (subject.split_once('/').map_or(subject, |(_, name)| name), need.roles.first().unwrap_or(&"reader"));
+    let star = if bucket == STUDIES { ", which no star reaches" } else { "" };
+    format!(
+        "{subject} lacks the role {role} in bucket {bucket}{star}: `pacsvault key-pair grant {name} --bucket {bucket} --role {role}`"
+    )
 }
 
 fn bucket_in(extent: &str) -> Result<Extent, Invalid> {

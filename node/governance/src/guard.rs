@@ -10,7 +10,7 @@ use pacsvault_model::{
     catalog::{
         Rejection,
         command::Attribute,
-        govern::{Accessed, Govern, HISTORY_VERSION, access, keep, log, tier},
+        govern::{Accessed, Govern, HISTORY_VERSION, access, bucket::STUDIES, keep, log, tier},
     },
     ids::{Collection, Digest, Extent, Tenant, Uid},
     origin::{Origin, Principal},
@@ -24,7 +24,7 @@ use pacsvault_ports::{
     trail::{Actor, Trail, current_actor},
 };
 
-use crate::{Error, Governance, denied, share::is_share};
+use crate::{Error, Governance, buckets, denied, share::is_share};
 
 /// How long a refusal waits for a newer policy, and then for its record.
 const REFUSE_WITHIN: Duration = Duration::from_secs(1);
@@ -286,9 +286,11 @@ impl Asking<'_> {
                     "{subject} lacks the role {BACKUP}: an operator gives it with `pacsvault access grant {subject} {BACKUP} --all-tenants`"
                 ))
             }
-            (Denial::NoRole(subject), Within::Bucket(tenant, bucket)) if kind_of(&subject) == S3 => {
-                let what = if need.roles == Need::STATUS.roles { "every role" } else { &format!("the role {roles}") };
-                denied(format!("{subject} lacks {what} in bucket {bucket} of tenant {tenant}"))
+            (Denial::NoRole(subject), Within::Bucket(_, bucket)) if kind_of(&subject) == S3 => {
+                denied(buckets::lacks(&subject, need, bucket.as_str()))
+            }
+            (Denial::NoRole(subject), Within::Tenant(_)) if kind_of(&subject) == S3 => {
+                denied(buckets::lacks(&subject, need, STUDIES))
             }
             (Denial::NoRole(subject), _) if need.roles == Need::STATUS.roles => {
                 denied(format!("{subject} has no role"))

@@ -60,7 +60,7 @@ look() {
   pacsvault --tenant lab get '@results/../a/B.txt' --out "$1/object"
   gateway find --rows images --limit 10000 --json | sort > "$1/images"
   gateway find PatientID=RIGHT-7 --json | tee "$1/corrected" | grep "$(study 2)"
-  pacsvault policy show --json | jq 'del(.version) | .revoked -= ["node/a2"]' > "$1/policy"
+  pacsvault policy show --json | jq 'del(.version, .key_pairs[]?.sealed_secret) | .revoked -= ["node/a2"]' > "$1/policy"
 }
 
 back_up() {

@@ -229,6 +229,8 @@ def unsupported():
     }
     assert set(told.values()) <= {"NotImplemented", "AccessControlListNotSupported", "InvalidStorageClass"}, told
     refused("InvalidRequest", it.put, "a", ObjectLockLegalHoldStatus="ON")
+    # As s3cmd begins. It is told the region, and asks again.
+    client(key_pair("abroad"), region_name="US").list_objects_v2(Bucket="lacking")
     assert it.keys() == []
 
 

@@ -8,8 +8,9 @@ use pacsvault_client::Client;
 use pacsvault_model::{
     catalog::govern::{Govern, bucket::STUDIES},
     policy::{
-        Policy, check_label,
+        ALL, Policy, check_label,
         key_pair::{KEY_PAIR_ROLES, reaches},
+        kind_of,
     },
     wire::v1,
 };
@@ -107,6 +108,16 @@ async fn create(context: &Context, client: &Client, mut policy: v1::Policy, args
         grant(&mut grants, bucket, if bucket == STUDIES { &reader } else { &roles })?;
     }
     let (sealed_secret, tenant, at) = (String::new(), client.config().tenant.to_string(), policy.key_pairs.len());
+    if !policy
+        .grants
+        .iter()
+        .any(|grant| kind_of(&grant.to) == "gateway" && [ALL, &tenant].contains(&grant.tenant.as_str()))
+    {
+        remark(format!(
+            "no gateway serves tenant {tenant}, so none takes this key pair yet: \
+             `pacsvault access grant 'gateway/*' reader writer curator --unattended --tenant {tenant}`"
+        ));
+    }
     policy.key_pairs.push(v1::KeyPair { name, id, sealed_secret, tenant, grants });
     put_secret(context, client, (policy, at), secret_file.as_deref()).await
 }
