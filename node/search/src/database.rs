@@ -10,7 +10,7 @@ use std::{
     fs,
     path::{Path, PathBuf},
     sync::{
-        Mutex, MutexGuard, PoisonError,
+        Mutex, MutexGuard, Once, PoisonError,
         atomic::{AtomicBool, Ordering},
     },
 };
@@ -231,6 +231,9 @@ fn mark(connection: &Connection) -> rusqlite::Result<Option<Mark>> {
 }
 
 fn connect(path: &Path, key: &str, create: bool) -> rusqlite::Result<Connection> {
+    // SQLite lets a second thread go on while the first one still starts SQLCipher, and that one's key is then refused.
+    static STARTED: Once = Once::new();
+    STARTED.call_once(|| drop(Connection::open_in_memory()));
     let mut flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
     flags.set(OpenFlags::SQLITE_OPEN_CREATE, create);
     let connection = Connection::open_with_flags(path, flags)?;
