@@ -26,6 +26,7 @@ use pacsvault_model::{
     layout::Layout,
     limits::COMMANDS_PER_ENTRY_MAX,
     origin::{Origin, Principal, RequestId},
+    policy::Policy,
     wire::{EncodedCommand, Proposal, on_behalf_of},
 };
 use pacsvault_ports::{
@@ -599,6 +600,10 @@ impl<R: AsyncRuntime> Replica for Consensus<R> {
     fn layout(&self) -> Option<Arc<Layout>> {
         let published = self.inner.state.published();
         published.layout.filter(|_| published.fatal.is_none())
+    }
+
+    fn policy(&self) -> Arc<Policy> {
+        self.inner.state.published().policy
     }
 
     fn view(&self) -> Arc<dyn View> {

@@ -9,6 +9,7 @@ use pacsvault_model::{
     catalog::{Error, Machine, Outcome, Overlay, staged::Staged},
     ids::{Digest, LogIndex, Term, WallMillis},
     layout::Layout,
+    policy::Policy,
     wire::Entry,
 };
 use pacsvault_ports::kv::{Batch, Kv, KvView};
@@ -54,6 +55,10 @@ impl Catalog {
 
     pub(crate) fn layout(&self) -> Option<Arc<Layout>> {
         self.machine.layout()
+    }
+
+    pub(crate) fn policy(&self) -> Arc<Policy> {
+        self.machine.policy()
     }
 
     pub(crate) fn staged(&self) -> Staged {

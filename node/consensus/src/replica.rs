@@ -12,6 +12,7 @@ use pacsvault_model::{
     ids::{Digest, LogIndex, NodeId, NodeName, Term, WallMillis},
     layout::Layout,
     origin::Origin,
+    policy::Policy,
     wire::Proposal,
 };
 use pacsvault_ports::{
@@ -148,6 +149,9 @@ pub trait Replica: Send + Sync + 'static {
 
     /// The layout as applied here; absent before the cluster was initialised, and once the replica has a fatal reason.
     fn layout(&self) -> Option<Arc<Layout>>;
+
+    /// The policy as applied here. Once the replica has a fatal reason it is the last one, so that the node can still tell that.
+    fn policy(&self) -> Arc<Policy>;
 
     /// The catalog as applied here, for `pacsvault_model::catalog::query`. Reads block, mostly on memory; two reads may
     /// see two positions.

@@ -4,7 +4,7 @@
 //! - The applied position and the membership are in the same batch as the effects they account for; so after a crash
 //!   the state is that of some applied position, and the log replays from there.
 //! - `durable <= applied`; the log is purged only up to what [`Durable::ensure_durable`] made durable.
-//! - What is published (layout, digest, index) is of one applied position, and never goes back.
+//! - What is published (layout, policy, digest, index) is of one applied position, and never goes back.
 //! - Derived sums fit the records before anything of them is published: made again when the state is opened or a snapshot
 //!   taken over, if need be.
 //! - A store that failed is not changed again: the failure is kept where it happens, before anybody else's turn.
@@ -31,6 +31,7 @@ use pacsvault_model::{
     catalog::{Outcome, View, staged::Staged},
     ids::{Digest, LogIndex, Term, WallMillis},
     layout::Layout,
+    policy::Policy,
 };
 use pacsvault_ports::{
     crash,
@@ -77,6 +78,7 @@ pub(crate) struct Published {
     pub(crate) applied: LogIndex,
     pub(crate) digest: Digest,
     pub(crate) layout: Option<Arc<Layout>>,
+    pub(crate) policy: Arc<Policy>,
     pub(crate) staged: Staged,
     pub(crate) time: WallMillis,
     /// Last entry with commands: the one `digest` belongs to.
@@ -160,6 +162,7 @@ impl Gate {
             applied: LogIndex(self.applied.map_or(0, |id| id.index)),
             digest,
             layout: self.catalog.layout(),
+            policy: self.catalog.policy(),
             staged: self.catalog.staged(),
             time: self.catalog.time(),
             digest_index,

@@ -30,10 +30,7 @@ use std::{
 use pacsvault_consensus::Replica;
 use pacsvault_keys::Keys;
 use pacsvault_model::{
-    catalog::{
-        self, Command, View,
-        govern::{self, GOVERNANCE_VERSION},
-    },
+    catalog::{self, Command, View, govern::GOVERNANCE_VERSION},
     ids::{Digest, NodeName, WallMillis},
     origin::{Origin, Principal},
     policy::{Person, Policy},
@@ -79,8 +76,8 @@ pub struct Governance {
     known: Mutex<Known>,
 }
 
+#[derive(Default)]
 struct Known {
-    policy: Arc<Policy>,
     /// The replica has all that was committed before this monotonic time.
     confirmed: Option<Duration>,
     /// A second of monotonic time, and the refusals that were recorded in it.
@@ -121,8 +118,7 @@ fn denied(text: impl Into<String>) -> Error {
 impl Governance {
     /// Nothing runs yet.
     pub fn new(parts: Parts) -> Arc<Self> {
-        let known = Known { policy: Arc::new(Policy::of_upgraded()), confirmed: None, refusals: (0, 0) };
-        Arc::new(Self { parts, known: Mutex::new(known) })
+        Arc::new(Self { parts, known: Mutex::default() })
     }
 
     fn known(&self) -> MutexGuard<'_, Known> {
@@ -143,15 +139,9 @@ impl Governance {
             .is_some_and(|layout| layout.format >= GOVERNANCE_VERSION)
     }
 
-    /// The policy as applied here. A catalog that cannot be read must not keep a node from telling so: then the last one counts.
+    /// The policy as applied here. Before there is a catalog, certificates alone decide.
     fn policy(&self) -> Arc<Policy> {
-        let held = self.known().policy.clone();
-        let newer = || {
-            let view = (self.parts.replica)()?.view();
-            let is_other = govern::state(view.as_ref()).ok()?.policy_version != held.message().version;
-            is_other.then(|| govern::access::policy(view.as_ref()).ok().map(Arc::new))?
-        };
-        newer().inspect(|policy| self.known().policy = policy.clone()).unwrap_or(held)
+        (self.parts.replica)().map_or_else(|| Policy::of_upgraded().into(), |replica| replica.policy())
     }
 
     /// The time by which rights end: the later of two clocks.

@@ -23,6 +23,7 @@ use crate::ids::{
 };
 use crate::layout::{Layout, Node, Profile, Volume};
 use crate::origin::Origin;
+use crate::policy::Policy;
 use crate::wire::{Entry, Invalid, fixed, frame, open, raw, text, v1, volume_bytes};
 
 /// Entries whose digests are remembered: checkpoints compare every few seconds, and 4 096 entries of up to 512
@@ -186,6 +187,11 @@ impl Machine {
     /// The layout; `None` before `InitCluster`.
     pub fn layout(&self) -> Option<Arc<Layout>> {
         self.layout.clone()
+    }
+
+    /// The policy that counts.
+    pub fn policy(&self) -> Arc<Policy> {
+        self.governed.policy.clone()
     }
 
     /// Seals that are staged.

@@ -23,6 +23,7 @@ use pacsvault_model::{
     ids::{Digest, InstanceId, LogIndex, NodeId, NodeName, ShardIndex, StripeIndex, Term, VolumeId, WallMillis},
     layout::{Layout, VolumeState},
     origin::Origin,
+    policy::Policy,
     shard::{DurableShard, ShardHeader, ShardId, headers_of},
     wire::Proposal,
 };
@@ -409,6 +410,10 @@ impl Replica for Fake {
 
     fn layout(&self) -> Option<Arc<Layout>> {
         self.world.catalog().machine.layout()
+    }
+
+    fn policy(&self) -> Arc<Policy> {
+        self.world.catalog().machine.policy()
     }
 
     fn staged(&self) -> Staged {

@@ -21,6 +21,7 @@ use pacsvault_model::{
     ids::{ClusterId, Digest, Incarnation, LogIndex, NodeId, NodeName, Term, VolumeId, WallMillis},
     layout::{Layout, Roles},
     origin::Origin,
+    policy::Policy,
     wire::Proposal,
 };
 use pacsvault_ports::{
@@ -121,6 +122,10 @@ impl Replica for Fake {
 
     fn layout(&self) -> Option<Arc<Layout>> {
         self.catalog.lock().expect("no panic").machine.layout()
+    }
+
+    fn policy(&self) -> Arc<Policy> {
+        self.catalog.lock().expect("no panic").machine.policy()
     }
 
     fn staged(&self) -> Staged {

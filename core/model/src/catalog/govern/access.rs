@@ -67,7 +67,7 @@ impl Machine {
     }
 
     pub(super) fn set_policy(&mut self, overlay: &mut Overlay<'_>, at: At<'_>, asked: &Policy) -> Result<(), Stop> {
-        let (old, new) = (&self.governed.policy, asked.next());
+        let (old, new) = (&*self.governed.policy, asked.next());
         if *old == new {
             return Ok(());
         }
@@ -117,7 +117,7 @@ impl Machine {
             }
         })?;
         overlay.put(Table::Policy.key(&[]), frame(new.message()));
-        self.governed.policy = new;
+        self.governed.policy = new.into();
         self.append(overlay, at, Event::new("set-policy", None, detail));
         Ok(self.unshare_revoked(overlay, at)?)
     }

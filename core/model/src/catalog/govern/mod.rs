@@ -22,6 +22,8 @@ pub mod share;
 pub mod tier;
 pub mod trash;
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 
 use super::machine::{At, Machine, Stop};
@@ -147,19 +149,19 @@ pub struct Accessed {
 
 /// What the machine keeps in memory of it.
 pub(super) struct Governed {
-    pub policy: Policy,
+    pub policy: Arc<Policy>,
     tree: Tree,
 }
 
 impl Default for Governed {
     fn default() -> Self {
-        Self { policy: Policy::of_upgraded(), tree: Tree::default() }
+        Self { policy: Policy::of_upgraded().into(), tree: Tree::default() }
     }
 }
 
 impl Governed {
     pub fn load(view: &dyn View) -> Result<Self, Error> {
-        Ok(Self { policy: access::policy(view)?, tree: log::tree(view, log::size(view)?)? })
+        Ok(Self { policy: access::policy(view)?.into(), tree: log::tree(view, log::size(view)?)? })
     }
 }
 
