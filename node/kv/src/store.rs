@@ -3,7 +3,7 @@
 use std::{
     path::Path,
     sync::{
-        Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock,
+        Arc, LazyLock, Mutex, MutexGuard, OnceLock, PoisonError, RwLock,
         atomic::{AtomicU64, Ordering},
     },
 };
@@ -212,7 +212,8 @@ impl Shared {
 
 impl Kv for RocksKv {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, KvError> {
-        self.shared.readable()?.db().get(key).map_err(failed("reading"))
+        static PLAIN: LazyLock<ReadOptions> = LazyLock::new(ReadOptions::default);
+        self.shared.readable()?.db().get_opt(key, &PLAIN).map_err(failed("reading"))
     }
 
     fn scan(&self, from: &[u8], to: &[u8], limit: usize) -> Result<Rows, KvError> {

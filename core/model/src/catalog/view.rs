@@ -2,11 +2,16 @@
 //!
 //! **Invariants.** An overlay answers every read as if its changes had been written. Its journal covers exactly the
 //! changes made since the entry began, in the order made, so that the digest of an entry is the same however many
-//! entries share an overlay.
+//! entries share an overlay. The view below does not change while an overlay lies on it.
 
 use std::collections::BTreeMap;
+use std::sync::{Mutex, PoisonError};
 
 use crate::batch::Batch;
+
+/// Rows that an overlay remembers of its base, and the most bytes of one: 1 MiB in all.
+const READS_REMEMBERED: usize = 256;
+const READ_BYTES_MAX: usize = 4 << 10;
 
 /// The store below a view failed. Fatal for the replica.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -60,13 +65,15 @@ impl View for BTreeMap<Vec<u8>, Vec<u8>> {
 pub struct Overlay<'a> {
     base: &'a dyn View,
     pending: BTreeMap<Vec<u8>, Option<Vec<u8>>>,
+    /// What the base answered lately. The seals of one study ask for the same rows, one after the other.
+    read: Mutex<BTreeMap<Vec<u8>, Option<Vec<u8>>>>,
     journal: blake3::Hasher,
 }
 
 impl<'a> Overlay<'a> {
     /// No changes yet.
     pub fn new(base: &'a dyn View) -> Self {
-        Self { base, pending: BTreeMap::new(), journal: blake3::Hasher::new() }
+        Self { base, pending: BTreeMap::new(), read: Mutex::default(), journal: blake3::Hasher::new() }
     }
 
     /// Keys changed so far; the shell bounds its batches by it.
@@ -136,10 +143,18 @@ impl<'a> Overlay<'a> {
 
 impl View for Overlay<'_> {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, ViewError> {
-        match self.pending.get(key) {
-            Some(changed) => Ok(changed.clone()),
-            None => self.base.get(key),
+        let mut read = self.read.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(known) = self.pending.get(key).or_else(|| read.get(key)) {
+            return Ok(known.clone());
         }
+        let value = self.base.get(key)?;
+        if read.len() == READS_REMEMBERED {
+            read.clear();
+        }
+        if value.as_ref().is_none_or(|value| value.len() <= READ_BYTES_MAX) {
+            read.insert(key.to_vec(), value.clone());
+        }
+        Ok(value)
     }
 
     fn scan(&self, from: &[u8], to: &[u8], limit: usize) -> Result<Rows, ViewError> {
@@ -212,6 +227,7 @@ mod tests {
             let mut written: State = base.clone();
             let mut overlay = Overlay::new(&base);
             for (key, value) in changes {
+                prop_assert_eq!(overlay.get(&key), View::get(&written, &key));
                 match value {
                     Some(value) => {
                         written.insert(key.clone(), value.clone());
