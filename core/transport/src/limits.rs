@@ -10,14 +10,14 @@ pub const CONNECTION_WINDOW_BYTES: u32 = 64 << 20;
 /// HTTP/2 window of one connection for what a node answers: the largest there is. A client that lets downloads wait keeps
 /// their windows; 255 of them do not stop what else comes over their connection.
 pub const REPLIES_WINDOW_BYTES: u32 = (1 << 31) - 1;
-/// Largest HTTP/2 frame: a shard of 1 MiB in one piece, which is then handed on without a copy. Longer ones delay a
-/// neighbour on the same connection by more than 8 ms at 1 Gbit/s.
-pub const FRAME_BYTES: u32 = 1 << 20;
-/// Unsent bytes that one stream may queue: two frames keep the connection busy.
+/// Largest HTTP/2 frame: the longest shard of the usual profiles in one piece, which is then handed on without a copy. It delays a
+/// neighbour on its connection by 34 ms at 1 Gbit/s, as a full send buffer of the kernel does.
+pub const FRAME_BYTES: u32 = 4 << 20;
+/// Unsent bytes beyond which a stream is not asked for more.
 pub const SEND_BUFFER_BYTES: usize = 2 << 20;
-/// Plaintext that TLS may hold before it is written: one frame, in one system call.
-pub const TLS_BUFFER_BYTES: usize = (FRAME_BYTES as usize) + (64 << 10);
-/// Bytes asked of the kernel at once: a frame in four calls instead of one call per 4 KiB.
+/// Plaintext that TLS may hold before it is written. It is copied, encrypted and sent while it is in the second-level cache.
+pub const TLS_BUFFER_BYTES: usize = 256 << 10;
+/// Bytes asked of the kernel at once. TLS by itself asks for 4 KiB.
 pub const READ_BUFFER_BYTES: usize = 256 << 10;
 /// Bytes of request headers. Ours need 200; error details come in replies.
 pub const HEADER_LIST_BYTES: u32 = 16 << 10;
