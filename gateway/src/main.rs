@@ -6,7 +6,10 @@ use anyhow::Context;
 use clap::Parser;
 use pacsvault_client::{Client, Mode};
 use pacsvault_gateway::{config::Config, conformance, dimse, gateway::Gateway, ops, s3, tls, web};
-use pacsvault_runtime::{log, outlive_file_limits};
+use pacsvault_runtime::{
+    allocator::{Allocator, keep_freed_memory},
+    log, outlive_file_limits,
+};
 use pacsvault_security::gate::Gate;
 use tokio::{
     net::TcpListener,
@@ -14,7 +17,7 @@ use tokio::{
 };
 
 #[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+static ALLOCATOR: Allocator = Allocator;
 
 /// How long associations have to end by themselves when the gateway is told to stop.
 const DRAIN_FOR: Duration = Duration::from_secs(30);
@@ -44,6 +47,7 @@ struct Arguments {
 }
 
 fn main() -> ExitCode {
+    keep_freed_memory();
     let arguments = Arguments::parse();
     if arguments.conformance {
         print!("{}", conformance::statement());

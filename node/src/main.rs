@@ -19,13 +19,14 @@ use pacsvault_node::{
 };
 use pacsvault_ports::peer::Fault;
 use pacsvault_runtime::{
+    allocator::{Allocator, keep_freed_memory},
     log::{self, Traces},
     wall_now,
 };
 use pacsvault_security::{expiry, gate::Gate};
 
 #[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+static ALLOCATOR: Allocator = Allocator;
 
 /// How long what is left of a node may take when it was told to stop.
 const STOPPING_WITHIN: Duration = Duration::from_secs(5);
@@ -100,6 +101,7 @@ struct RecoverCatalog {
 }
 
 fn main() -> ExitCode {
+    keep_freed_memory();
     let arguments = Arguments::parse();
     let filter = std::env::var("PACSVAULT_LOG").unwrap_or_else(|_| "info,openraft=warn".to_owned());
     let repeats = log::start(&filter, arguments.log_json, traces());

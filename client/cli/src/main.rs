@@ -51,12 +51,15 @@ use pacsvault_ports::{
     peer::Warning,
     trail::{RequestId, name_process},
 };
-use pacsvault_runtime::{outlive_file_limits, wall_now};
+use pacsvault_runtime::{
+    allocator::{Allocator, keep_freed_memory},
+    outlive_file_limits, wall_now,
+};
 use pacsvault_security::expiry;
 use serde_json::json;
 
 #[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+static ALLOCATOR: Allocator = Allocator;
 
 /// What commands work with.
 pub struct Context {
@@ -128,6 +131,7 @@ impl Context {
 
 /// Parses, runs, reports.
 fn main() -> ExitCode {
+    keep_freed_memory();
     let cli = match Cli::try_parse() {
         Ok(cli) => cli,
         Err(error) => return refuse(&error),

@@ -4,6 +4,7 @@
 //! **Invariants.** Must be made inside a tokio runtime. Blocking work runs on tokio's blocking threads, never on those
 //! that serve sockets. What a test does to this process comes in through [`inject`] and nowhere else.
 
+pub mod allocator;
 pub mod environment;
 pub mod inject;
 pub mod log;

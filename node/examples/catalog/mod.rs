@@ -25,10 +25,11 @@ use pacsvault_model::{
     wire::{Entry, Proposal},
 };
 use pacsvault_ports::kv::{Durability, KvView};
+use pacsvault_runtime::allocator::Allocator;
 
 /// As in a node.
 #[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+static ALLOCATOR: Allocator = Allocator;
 
 /// Time of all entries.
 pub const START: u64 = 1_700_000_000_000;
