@@ -1,7 +1,8 @@
 //! One stripe on its way to a reader: which shards to ask for, in which order, what to do when one is slow or bad.
 //!
 //! **Invariants.** Bytes returned come only from shards that were proven: whole shards by their Merkle path to the root in
-//! the catalog, parts by the CRC32C of their chunks. `k` proven shards (or the data shards wanted) end the fetch. It fails only when
+//! the catalog, parts by the CRC32C of their chunks. Only who proves them otherwise may do without the digest ([`Proof`]). `k` shards
+//! (or the data shards wanted) end the fetch. It fails only when
 //! neither the present holders of `k` shards nor, asked last, those before the last move gave them. Calls that were not
 //! waited for run on until they end, so that slow and silent nodes are known the next time; each holds the fetch's working
 //! memory.
@@ -35,12 +36,22 @@ use crate::{
     memory::ReadHold,
 };
 
+/// What shows that a whole shard has the right bytes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Proof {
+    /// Its digest, which also tells whom to read around.
+    Digest,
+    /// Nothing here: the caller decrypts it, and the tags of the frames prove the same.
+    Frames,
+}
+
 /// What is wanted of one stripe.
 pub struct Wanted<'a> {
     pub sealed: &'a SealedInstance,
     pub stripe: StripeIndex,
     /// Content bytes within the stripe.
     pub range: Range<u64>,
+    pub proof: Proof,
     /// Memory besides the content's, kept by every call until it ends.
     pub work: Arc<ReadHold>,
 }
@@ -53,6 +64,7 @@ pub struct Goal<'a> {
     pub data: Vec<u8>,
     /// Bytes of each shard: the same of all.
     pub columns: Range<u64>,
+    pub proof: Proof,
     /// Shards not to be asked for.
     pub exclude: &'a BTreeSet<ShardIndex>,
     /// Memory kept by every call until it ends.
@@ -120,6 +132,7 @@ pub async fn fetch(cluster: &Arc<Cluster>, wanted: &Wanted<'_>) -> Result<Vec<By
         stripe: wanted.stripe,
         data: (0..code.data_u8()).filter(|index| shards.contains(&u64::from(*index))).collect(),
         columns: columns.clone(),
+        proof: wanted.proof,
         exclude: &BTreeSet::new(),
         work: wanted.work.clone(),
     };
@@ -289,7 +302,7 @@ fn begin(
     (shard, volume): Candidate,
 ) -> BoxFuture<'static, Answer> {
     let whole = Question::whole(goal.sealed, goal.stripe, shard, volume);
-    let question = Question { columns: goal.columns.clone(), ..whole };
+    let question = Question { columns: goal.columns.clone(), proof: goal.proof, ..whole };
     let (done, answer) = oneshot::channel();
     let (task_cluster, layout, work) = (cluster.clone(), layout.clone(), goal.work.clone());
     cluster.env.spawn(Box::pin(Trail::current().follow(async move {
@@ -338,6 +351,7 @@ pub struct Question {
     pub volume: VolumeId,
     pub root: Digest,
     pub columns: Range<u64>,
+    pub proof: Proof,
     pub code: Code,
     /// As the catalog has it: what a header says of it is not covered by the proof.
     pub stripe_bytes: u64,
@@ -353,6 +367,7 @@ impl Question {
             volume,
             root: seal.shard_root,
             columns: 0..code.shard_bytes(seal.stripe_bytes),
+            proof: Proof::Digest,
             code,
             stripe_bytes: seal.stripe_bytes,
         }
@@ -396,7 +411,7 @@ impl Question {
         }
         let whole = offset_bytes == 0 && data.len() as u64 == shard_bytes;
         let proven = if whole {
-            Digest::of(&data) == header.digest
+            self.proof == Proof::Frames || Digest::of(&data) == header.digest
         } else {
             let first_chunk = to_usize(offset_bytes) / CHUNK_BYTES;
             checksum::verify_chunks(&data, first_chunk, &header.chunk_crcs).is_ok()

@@ -4,6 +4,9 @@
 //! they are asked for until the reader took them; a download waits for memory only while it holds none. Every byte was opened with
 //! the key of this content, at its place: what is changed, moved or cut off ends in an error.
 //!
+//! Opening proves the bytes, so shards are not hashed at first. When a frame is refused, the rest is fetched again and hashed: that
+//! finds the shard to read around.
+//!
 //! What was fetched is parked until the reader comes for it. From a reader that leaves it for longer than [`KEPT_FOR`]
 //! others may take the memory; it keeps the one piece in its hands. Its content is fetched again when it goes on, in
 //! parts no larger than what it took in that time, so that a thin line costs little memory and nothing twice for long.
@@ -31,7 +34,7 @@ use pacsvault_ports::{
 
 use crate::{
     cluster::Cluster,
-    fetch::{Span, Unread, Wanted, fetch},
+    fetch::{Proof, Span, Unread, Wanted, fetch},
     lookup::RENEWALS_MAX,
     memory::{ReadHold, Ticket},
     opener::{Opener, frames_of},
@@ -71,6 +74,7 @@ pub struct Download {
     pub(crate) freshness: Freshness,
     /// Opens what comes. Without it everything is handed out as it is stored, and `range` counts those bytes.
     opener: Option<Opener>,
+    proof: Proof,
     range: Range<u64>,
     /// The first byte that was not handed out yet.
     position: u64,
@@ -117,6 +121,7 @@ impl Download {
             sealed,
             renewals: 0,
             freshness: Freshness::Linearizable,
+            proof: if opener.is_some() { Proof::Frames } else { Proof::Digest },
             opener,
             position: range.start,
             range,
@@ -152,6 +157,10 @@ impl Download {
                     return Some(Ok(piece));
                 }
                 Ok(None) => {}
+                Err(_) if self.proof == Proof::Frames => {
+                    (self.proof, self.present) = (Proof::Digest, None);
+                    self.restart();
+                }
                 Err(error) => {
                     let fault = Fault::from(error);
                     let message = format!("{} cannot be read: {fault}", self.sealed.seal.key);
@@ -348,11 +357,12 @@ impl Download {
             }
         }
         let (done, fetched) = oneshot::channel();
-        let (cluster, sealed) = (self.cluster.clone(), self.sealed.clone());
+        let (cluster, sealed, proof) = (self.cluster.clone(), self.sealed.clone(), self.proof);
         self.cluster.env.spawn(Box::pin(Trail::current().follow(async move {
             let (hold, work) = hold.split_at(part.bytes());
             let shard_bytes = part.shard_bytes();
-            let wanted = Wanted { sealed: &sealed, stripe: part.stripe, range: part.range, work: Arc::new(work) };
+            let wanted =
+                Wanted { sealed: &sealed, stripe: part.stripe, range: part.range, proof, work: Arc::new(work) };
             let result = fetch(&cluster, &wanted).await.map(|shards| {
                 let since = cluster.env.now();
                 Content { shards: shards.into(), shard_bytes, is_begun: false, hold, since }.park(&cluster)

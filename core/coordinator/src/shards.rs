@@ -16,7 +16,7 @@ use pacsvault_ports::peer::{Class, Fault};
 
 use crate::{
     Coordinator,
-    fetch::{Goal, Question, gather},
+    fetch::{Goal, Proof, Question, gather},
     memory::ReadHold,
 };
 
@@ -63,7 +63,8 @@ impl Coordinator {
         let hold = self.cluster.read_memory(shard_bytes * (data + parity.min(data))).await?;
         let (content, work) = hold.split_at(shard_bytes * data);
         let (content, work) = (Arc::new(content), Arc::new(work));
-        let goal = Goal { sealed, stripe, data: (0..code.data_u8()).collect(), columns: 0..shard_bytes, exclude, work };
+        let (data, columns) = ((0..code.data_u8()).collect(), 0..shard_bytes);
+        let goal = Goal { sealed, stripe, data, columns, proof: Proof::Digest, exclude, work };
         let layout = self.cluster.layout().await?;
         let parts = gather(&self.cluster, &layout, &goal).await.map_err(|unread| unread.fault)?;
         Ok(parts.into_iter().map(|part| (part.shard, held(part.data, &content))).collect())
