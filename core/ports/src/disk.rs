@@ -9,6 +9,8 @@
 
 use std::{io, sync::Arc};
 
+use bytes::Bytes;
+
 /// A file of the directory. All methods block.
 pub trait DiskFile: Send + Sync {
     /// Fills `buffer` from `offset`. `UnexpectedEof` when the file is shorter.
@@ -17,6 +19,15 @@ pub trait DiskFile: Send + Sync {
     /// proving what lies there. What was written and synced is seen.
     fn read_at_uncached(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
         self.read_at(offset, buffer)
+    }
+    /// As [`DiskFile::read_at`], into memory of its own: a long read needs no copy then.
+    fn read(&self, offset: u64, len_bytes: usize) -> io::Result<Bytes> {
+        let mut bytes = vec![0; len_bytes];
+        self.read_at(offset, &mut bytes).map(|()| bytes.into())
+    }
+    /// As [`DiskFile::read`], if the system has all of it in memory. This one does not block.
+    fn read_cached(&self, _offset: u64, _len_bytes: usize) -> Option<Bytes> {
+        None
     }
     /// Writes `parts`, one after another, from `offset`. Not durable yet.
     fn write_at(&self, offset: u64, parts: &[&[u8]]) -> io::Result<()>;

@@ -7,22 +7,26 @@
 //! - Opening a file writes back and then drops what the kernel caches of it, so that recovery reads what the device holds,
 //!   not what a failed sync of an earlier process left in memory.
 //! - With direct writes, whole-sector writes go past the page cache from an aligned buffer; all others go through it.
-//!   The kernel keeps the two coherent.
+//!   So it is with long reads. The kernel keeps the two coherent.
 //! - An uncached read drops the pages before it reads, so that they come from the device, and after it, so that a scrub does
 //!   not push out what clients read.
 
 use std::{
     fs::File,
-    io::{self, IoSlice},
+    io::{self, IoSlice, IoSliceMut},
     num::NonZeroU64,
     os::unix::fs::FileExt,
     path::{Path, PathBuf},
     sync::{Arc, Mutex, PoisonError},
 };
 
+use bytes::Bytes;
 use pacsvault_files::Lock;
 use pacsvault_ports::disk::{Disk, DiskFile, Space};
-use rustix::fs::{Advice, AtFlags, Dir, FallocateFlags, FileType, Mode, OFlags};
+use rustix::{
+    fs::{Advice, AtFlags, Dir, FallocateFlags, FileType, Mode, OFlags},
+    io::ReadWriteFlags,
+};
 
 use crate::{
     blame::{Blame, located},
@@ -30,19 +34,21 @@ use crate::{
 };
 
 const LOCK_NAME: &str = "volume.lock";
-/// What direct writes must be aligned to, in memory and in the file.
+/// What direct reads and writes must be aligned to, in memory and in the file.
 const DIRECT_ALIGN: usize = 4096;
 /// Buffers kept for direct writes, each as large as the largest write so far: one per writing lane.
 const BUFFERS_MAX: usize = 2;
 /// Longest chunk of one direct write: 1 MiB keeps the copy within the second-level cache.
 const DIRECT_BYTES_MAX: usize = 1 << 20;
+/// Reads from this length on go past the page cache. Reading ahead gains them nothing, and they would push out many short ones.
+const DIRECT_READ_BYTES_MIN: usize = 1 << 20;
 /// The kernel takes at most so many parts at once.
 const PARTS_MAX: usize = 1024;
 
 /// How to use the directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FileDiskOptions {
-    /// Write whole sectors past the page cache, where the file system allows it.
+    /// Write whole sectors, and read long ranges, past the page cache, where the file system allows it.
     pub direct: bool,
 }
 
@@ -97,7 +103,7 @@ impl FileDisk {
     }
 
     fn handle(&self, name: &str, file: File) -> io::Result<Arc<dyn DiskFile>> {
-        let open = || open_at(self.shared.place.directory(), name, OFlags::WRONLY | OFlags::DIRECT);
+        let open = || open_at(self.shared.place.directory(), name, OFlags::RDWR | OFlags::DIRECT);
         let direct = match self.shared.options.direct.then(open).transpose() {
             Ok(direct) => direct,
             Err(error) => match Blame::of(&error.into()) {
@@ -246,6 +252,16 @@ impl OpenFile {
     }
 }
 
+/// Reads the sectors around a range into an aligned buffer. `None` when they did not all come: a plain read then tells why.
+fn read_direct(direct: &File, offset: u64, len_bytes: usize) -> Option<Bytes> {
+    let before = usize::try_from(offset % DIRECT_ALIGN as u64).expect("within a sector");
+    let sectors_bytes = (before + len_bytes).next_multiple_of(DIRECT_ALIGN);
+    let mut buffer = vec![0; sectors_bytes + DIRECT_ALIGN];
+    let start = buffer.as_ptr().align_offset(DIRECT_ALIGN);
+    let count = direct.read_at(&mut buffer[start..start + sectors_bytes], offset - before as u64).ok()?;
+    (count >= before + len_bytes).then(|| Bytes::from(buffer).slice(start + before..start + before + len_bytes))
+}
+
 impl DiskFile for OpenFile {
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
         self.file.read_exact_at(buffer, offset)
@@ -264,6 +280,22 @@ impl DiskFile for OpenFile {
         self.file.read_exact_at(buffer, offset)?;
         drop_cached();
         Ok(())
+    }
+
+    fn read(&self, offset: u64, len_bytes: usize) -> io::Result<Bytes> {
+        if let Some(direct) = self.direct.as_ref().filter(|_| len_bytes >= DIRECT_READ_BYTES_MIN)
+            && let Some(bytes) = read_direct(direct, offset, len_bytes)
+        {
+            return Ok(bytes);
+        }
+        let mut bytes = vec![0; len_bytes];
+        self.read_at(offset, &mut bytes).map(|()| bytes.into())
+    }
+
+    fn read_cached(&self, offset: u64, len_bytes: usize) -> Option<Bytes> {
+        let mut bytes = vec![0; len_bytes];
+        let read = rustix::io::preadv2(&self.file, &mut [IoSliceMut::new(&mut bytes)], offset, ReadWriteFlags::NOWAIT);
+        (read == Ok(len_bytes)).then(|| bytes.into())
     }
 
     fn write_at(&self, offset: u64, parts: &[&[u8]]) -> io::Result<()> {

@@ -1,6 +1,6 @@
 //! The store of one volume: formatting, what is held, and verified reading. Appending is in `writer`, opening in `recover`.
 //!
-//! **Invariants.** All methods block and may be called from several threads. Locks are taken in the order compaction, writer,
+//! **Invariants.** Methods block, unless they say otherwise, and may be called from several threads. Locks are taken in the order compaction, writer,
 //! sync, table. Readers never wait for a sync. A reader whose shard is moved under it reads again from the new place.
 
 use std::{
@@ -36,6 +36,8 @@ use crate::{
     writer::Writer,
 };
 
+/// Longest record that is read without another thread: copying and checking it takes about as long as a hand-over.
+const CACHED_BYTES_MAX: u64 = 256 << 10;
 /// Left behind by a poisoned volume, as well as it could.
 pub(crate) const POISON_NAME: &str = "volume.poisoned";
 /// The identity file before it has its name.
@@ -330,7 +332,20 @@ impl Store {
     /// # Errors
     /// [`Error::NotFound`], [`Error::Range`]; [`Error::Corrupt`] and [`Error::Read`]: use another shard and report.
     pub fn read(&self, id: ShardId, offset_bytes: u64, len_bytes: u64) -> Result<ShardData, Error> {
-        self.where_it_lies(id, |place, file| self.read_place(id, place, file, offset_bytes, len_bytes))
+        self.where_it_lies(id, |place, file| {
+            let read = |offset, len| file.read(offset, len).map_err(|error| self.unread(id, error));
+            self.read_place(id, place, read, offset_bytes, len_bytes)
+        })
+    }
+
+    /// As [`Store::read`] of a short shard that is in memory, without blocking. In all other cases `None`: ask that.
+    pub fn read_cached(&self, id: ShardId, offset_bytes: u64, len_bytes: u64) -> Option<ShardData> {
+        let (place, file) = self.table.try_read().ok()?.locate(id)?;
+        if place.span_bytes() > CACHED_BYTES_MAX {
+            return None;
+        }
+        let read = |offset, len| file.read_cached(offset, len).ok_or_else(|| self.not_found(id));
+        self.read_place(id, place, read, offset_bytes, len_bytes).ok()
     }
 
     /// The header of `id` as recorded.
@@ -338,9 +353,8 @@ impl Store {
     /// As for [`Store::read`].
     pub fn header(&self, id: ShardId) -> Result<ShardHeader, Error> {
         self.where_it_lies(id, |place, file| {
-            let mut bytes = vec![0; to_usize(SECTOR_BYTES.min(place.span_bytes()))];
-            self.read_bytes(id, file, place.offset(), &mut bytes)?;
-            self.decode(id, place, &bytes).map(|(header, _)| header)
+            let bytes = file.read(place.offset(), to_usize(SECTOR_BYTES.min(place.span_bytes())));
+            self.decode(id, place, &bytes.map_err(|error| self.unread(id, error))?).map(|(header, _)| header)
         })
     }
 
@@ -419,10 +433,6 @@ impl Store {
         self.read_table().locate(id).ok_or_else(|| self.not_found(id))
     }
 
-    fn read_bytes(&self, shard: ShardId, file: &dyn DiskFile, offset: u64, buffer: &mut [u8]) -> Result<(), Error> {
-        file.read_at(offset, buffer).map_err(|error| self.unread(shard, error))
-    }
-
     /// What a failed read says of the shard: nothing, unless the medium is to blame.
     fn unread(&self, shard: ShardId, error: io::Error) -> Error {
         let (volume, source) = (self.volume(), Arc::new(error));
@@ -449,15 +459,14 @@ impl Store {
         &self,
         id: ShardId,
         place: Place,
-        file: &dyn DiskFile,
+        read: impl Fn(u64, usize) -> Result<Bytes, Error>,
         offset_bytes: u64,
         len_bytes: u64,
     ) -> Result<ShardData, Error> {
         // A whole shard is one read; for a part, the header tells where its chunks lie.
         let whole = offset_bytes == 0 && len_bytes >= place.span_bytes() / 2;
         let first = if whole { place.span_bytes() } else { SECTOR_BYTES.min(place.span_bytes()) };
-        let mut bytes = vec![0; to_usize(first)];
-        self.read_bytes(id, file, place.offset(), &mut bytes)?;
+        let bytes = read(place.offset(), to_usize(first))?;
         let (header, header_bytes) = self.decode(id, place, &bytes)?;
         let shard_bytes = header.shard_bytes();
         if offset_bytes > shard_bytes {
@@ -469,11 +478,9 @@ impl Store {
         let to = to.min(shard_bytes).max(from);
         let (start, end) = (header_bytes + to_usize(from), header_bytes + to_usize(to));
         let data = if end <= bytes.len() {
-            Bytes::from(bytes).slice(start..end)
+            bytes.slice(start..end)
         } else {
-            let mut part = vec![0; end - start];
-            self.read_bytes(id, file, place.offset() + start as u64, &mut part)?;
-            part.into()
+            read(place.offset() + start as u64, end - start)?
         };
         verify_chunks(&data, to_usize(from / chunk), &header.chunk_crcs).map_err(|bad| Error::Corrupt {
             shard: id,
