@@ -76,12 +76,7 @@ impl Gateway {
 
     /// What its operations port answers, with the headers.
     pub fn asked(&self, path: &str) -> anyhow::Result<String> {
-        use std::io::{Read, Write};
-        let mut stream = std::net::TcpStream::connect(&self.ops)?;
-        write!(stream, "GET {path} HTTP/1.1\r\nhost: gateway\r\nconnection: close\r\n\r\n")?;
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer)?;
-        Ok(answer)
+        crate::asked(&self.ops, path)
     }
 
     /// Kills it with SIGKILL.
