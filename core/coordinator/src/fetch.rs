@@ -36,12 +36,12 @@ use crate::{
     memory::ReadHold,
 };
 
-/// What shows that a whole shard has the right bytes.
+/// What shows that a shard has the right bytes.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Proof {
-    /// Its digest, which also tells whom to read around.
+    /// Its digest, which also tells whom to read around. All of the shard is fetched for that.
     Digest,
-    /// Nothing here: the caller decrypts it, and the tags of the frames prove the same.
+    /// The caller decrypts it, and the tags of the frames prove the same.
     Frames,
 }
 
@@ -87,15 +87,15 @@ pub struct Part {
 pub struct Span {
     /// Data shards that hold the range.
     pub shards: Range<u64>,
-    /// Bytes of each: the range itself with whole chunks around it, or all when it goes over several shards.
+    /// Bytes of each: the range itself with whole chunks around it, or all when it goes over several shards or needs their digests.
     pub columns: Range<u64>,
 }
 
 impl Span {
     /// For `range`, which is not empty, of a stripe whose shards have `shard_bytes`.
-    pub fn of(range: &Range<u64>, shard_bytes: u64) -> Self {
+    pub fn of(range: &Range<u64>, shard_bytes: u64, proof: Proof) -> Self {
         let (first, last) = (range.start / shard_bytes, (range.end - 1) / shard_bytes);
-        let columns = if first == last {
+        let columns = if first == last && proof == Proof::Frames {
             aligned(range.start - first * shard_bytes..range.end - first * shard_bytes, shard_bytes)
         } else {
             0..shard_bytes
@@ -125,7 +125,7 @@ pub async fn fetch(cluster: &Arc<Cluster>, wanted: &Wanted<'_>) -> Result<Vec<By
         return Ok(Vec::new());
     }
     let shard_bytes = code.shard_bytes(stripe.stripe_bytes);
-    let Span { shards, columns } = Span::of(&wanted.range, shard_bytes);
+    let Span { shards, columns } = Span::of(&wanted.range, shard_bytes, wanted.proof);
     let layout = cluster.layout().await?;
     let goal = Goal {
         sealed: wanted.sealed,

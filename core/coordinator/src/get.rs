@@ -327,7 +327,7 @@ impl Download {
             let end_of_shard = (part.start / shard_bytes + 1) * shard_bytes;
             part.end = (part.start + self.part_bytes).min(end_of_shard).min(range.end);
         }
-        let span = Span::of(&part, shard_bytes);
+        let span = Span::of(&part, shard_bytes, self.proof);
         Some(Part { stripe, range: part, span })
     }
 
@@ -447,7 +447,7 @@ mod tests {
     #[test]
     fn a_range_over_several_shards_costs_all_of_them() {
         let bytes = |range: Range<u64>| {
-            let span = Span::of(&range, 4 << 20);
+            let span = Span::of(&range, 4 << 20, Proof::Frames);
             Part { stripe: StripeIndex(0), range, span }.bytes()
         };
         assert_eq!(bytes(0..16 << 20), 16 << 20);

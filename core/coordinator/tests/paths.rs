@@ -72,6 +72,23 @@ async fn absent_damaged_and_forged_shards_are_decoded_around() {
 }
 
 #[tokio::test]
+async fn a_shard_with_forged_checksums_is_decoded_around_wherever_the_reader_meets_it() {
+    let world = World::new(4, 2);
+    let coordinator = world.coordinator(|options| options.stripe_bytes = 4 << 20);
+    let content = content(2_000_000);
+    put(&coordinator, &content).await.expect("is stored");
+    if let Some((header, data)) = world.kept().shards.values_mut().find(|(header, _)| header.id.shard.0 == 3) {
+        let mut bytes = data.to_vec();
+        bytes[400_000] ^= 1;
+        (header.chunk_crcs, *data) = (pacsvault_model::checksum::chunk_crcs(&bytes), bytes.into());
+    }
+    assert!(read(&coordinator).await.expect("five are left") == content);
+    let query = GetQuery { offset_bytes: 1_899_000, len_bytes: Some(2_000), ..GetQuery::whole(key(1)) };
+    let part = coordinator.get(query).await.expect("is found").bytes().await.expect("five are left");
+    assert!(part == content[1_899_000..1_901_000]);
+}
+
+#[tokio::test]
 async fn a_refused_shard_is_placed_again_or_the_write_says_how_weak_it_is() {
     let world = World::new(2, 1);
     let coordinator = world.coordinator(|_| {});
