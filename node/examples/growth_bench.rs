@@ -16,7 +16,7 @@ use std::{
 use catalog::{Catalog, key, mixed, seal_of};
 use pacsvault_model::{
     catalog::{
-        COMMANDS_VERSION, Command,
+        Command,
         command::Attribute,
         govern::{
             bucket::{Change, Kind, Put},
@@ -53,7 +53,7 @@ fn p99(once: impl FnMut(u64) -> Result<Duration, Box<dyn Error>>) -> Result<Dura
 fn bucket(dir: &Path, keys: u64) -> Result<(), Box<dyn Error>> {
     let (extent, mut catalog): (Extent, _) = ("main/@bench".parse()?, Catalog::open(dir, PER_STUDY)?);
     let create = Command::Bucket(Box::new(Change { extent: extent.clone(), kind: Kind::Create(false) }));
-    catalog.apply(vec![Command::Activate { version: COMMANDS_VERSION }, create])?;
+    catalog.apply(vec![create])?;
     let name = |number: u64| format!("{:03}/{:016x}-{number}", number % 1_000, mixed(number));
     let etag = [Attribute { tag: 0x0009_1001, value: "0".repeat(32) }];
     let mut putting = Duration::ZERO;
