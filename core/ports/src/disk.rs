@@ -20,12 +20,12 @@ pub trait DiskFile: Send + Sync {
     fn read_at_uncached(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
         self.read_at(offset, buffer)
     }
-    /// As [`DiskFile::read_at`], into memory of its own: a long read needs no copy then.
-    fn read(&self, offset: u64, len_bytes: usize) -> io::Result<Bytes> {
-        let mut bytes = vec![0; len_bytes];
-        self.read_at(offset, &mut bytes).map(|()| bytes.into())
+    /// These bytes straight from the device, without a copy and past the system's caches. `None` when that cannot be done, or
+    /// has failed: [`DiskFile::read_at`] then tells why.
+    fn read_direct(&self, _offset: u64, _len_bytes: usize) -> Option<Bytes> {
+        None
     }
-    /// As [`DiskFile::read`], if the system has all of it in memory. This one does not block.
+    /// These bytes, if the system has all of them in memory. This one does not block.
     fn read_cached(&self, _offset: u64, _len_bytes: usize) -> Option<Bytes> {
         None
     }

@@ -11,7 +11,8 @@ pub const CONNECTION_WINDOW_BYTES: u32 = 64 << 20;
 /// their windows; 255 of them do not stop what else comes over their connection.
 pub const REPLIES_WINDOW_BYTES: u32 = (1 << 31) - 1;
 /// Largest HTTP/2 frame: the longest shard of the usual profiles in one piece, which is then handed on without a copy. It delays a
-/// neighbour on its connection by 34 ms at 1 Gbit/s, as a full send buffer of the kernel does.
+/// neighbour on its connection by 34 ms at 1 Gbit/s, as a full send buffer of the kernel does. A probe waits behind it,
+/// too: a connection needs 8.4 Mbit/s for such a frame to pass within [`KEEPALIVE_TIMEOUT`].
 pub const FRAME_BYTES: u32 = 4 << 20;
 /// Unsent bytes beyond which a stream is not asked for more.
 pub const SEND_BUFFER_BYTES: usize = 2 << 20;
@@ -41,7 +42,7 @@ pub const KEEPALIVE_INTERVAL_SERVER: Duration = Duration::from_secs(60);
 /// After this long without an answer to a probe the connection is given up.
 pub const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// Open connections of a server: 256 MiB of TLS and HTTP/2 state at 64 KiB each.
+/// Open connections of a server. Each has 64 KiB of TLS and HTTP/2 state, and while it is busy its buffers and one frame besides.
 pub const CONNECTIONS_MAX: usize = 4_096;
 /// Most open connections of one certificate: a hundred processes that share it, with four each. Fewer where fewer are left.
 pub const PEER_CONNECTIONS_MAX: usize = 512;

@@ -238,7 +238,8 @@ impl Node {
         if !get.background {
             self.client_asks();
         }
-        let read = self.volume(get.volume)?.get(get.id, get.offset_bytes, get.len_bytes).await;
+        let purpose = if get.background { Purpose::Repair } else { Purpose::Client };
+        let read = self.volume(get.volume)?.get(get.id, get.offset_bytes, get.len_bytes, purpose).await;
         // What repair waits for says nothing of clients. Nodes read for clients, too: whoever calls, the request tells.
         if read.is_ok() && !get.background {
             self.felt(began);

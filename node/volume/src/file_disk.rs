@@ -7,7 +7,7 @@
 //! - Opening a file writes back and then drops what the kernel caches of it, so that recovery reads what the device holds,
 //!   not what a failed sync of an earlier process left in memory.
 //! - With direct writes, whole-sector writes go past the page cache from an aligned buffer; all others go through it.
-//!   So it is with long reads. The kernel keeps the two coherent.
+//!   The kernel keeps the two coherent, and direct reads with both.
 //! - An uncached read drops the pages before it reads, so that they come from the device, and after it, so that a scrub does
 //!   not push out what clients read.
 
@@ -40,15 +40,13 @@ const DIRECT_ALIGN: usize = 4096;
 const BUFFERS_MAX: usize = 2;
 /// Longest chunk of one direct write: 1 MiB keeps the copy within the second-level cache.
 const DIRECT_BYTES_MAX: usize = 1 << 20;
-/// Reads from this length on go past the page cache. Reading ahead gains them nothing, and they would push out many short ones.
-const DIRECT_READ_BYTES_MIN: usize = 1 << 20;
 /// The kernel takes at most so many parts at once.
 const PARTS_MAX: usize = 1024;
 
 /// How to use the directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FileDiskOptions {
-    /// Write whole sectors, and read long ranges, past the page cache, where the file system allows it.
+    /// Write whole sectors, and read what is not worth caching, past the page cache, where the file system allows it.
     pub direct: bool,
 }
 
@@ -252,16 +250,6 @@ impl OpenFile {
     }
 }
 
-/// Reads the sectors around a range into an aligned buffer. `None` when they did not all come: a plain read then tells why.
-fn read_direct(direct: &File, offset: u64, len_bytes: usize) -> Option<Bytes> {
-    let before = usize::try_from(offset % DIRECT_ALIGN as u64).expect("within a sector");
-    let sectors_bytes = (before + len_bytes).next_multiple_of(DIRECT_ALIGN);
-    let mut buffer = vec![0; sectors_bytes + DIRECT_ALIGN];
-    let start = buffer.as_ptr().align_offset(DIRECT_ALIGN);
-    let count = direct.read_at(&mut buffer[start..start + sectors_bytes], offset - before as u64).ok()?;
-    (count >= before + len_bytes).then(|| Bytes::from(buffer).slice(start + before..start + before + len_bytes))
-}
-
 impl DiskFile for OpenFile {
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
         self.file.read_exact_at(buffer, offset)
@@ -282,14 +270,14 @@ impl DiskFile for OpenFile {
         Ok(())
     }
 
-    fn read(&self, offset: u64, len_bytes: usize) -> io::Result<Bytes> {
-        if let Some(direct) = self.direct.as_ref().filter(|_| len_bytes >= DIRECT_READ_BYTES_MIN)
-            && let Some(bytes) = read_direct(direct, offset, len_bytes)
-        {
-            return Ok(bytes);
-        }
-        let mut bytes = vec![0; len_bytes];
-        self.read_at(offset, &mut bytes).map(|()| bytes.into())
+    fn read_direct(&self, offset: u64, len_bytes: usize) -> Option<Bytes> {
+        let direct = self.direct.as_ref()?;
+        let before = usize::try_from(offset % DIRECT_ALIGN as u64).expect("within a sector");
+        let sectors_bytes = (before + len_bytes).next_multiple_of(DIRECT_ALIGN);
+        let mut buffer = vec![0; sectors_bytes + DIRECT_ALIGN];
+        let start = buffer.as_ptr().align_offset(DIRECT_ALIGN);
+        let count = direct.read_at(&mut buffer[start..start + sectors_bytes], offset - before as u64).ok()?;
+        (count >= before + len_bytes).then(|| Bytes::from(buffer).slice(start + before..start + before + len_bytes))
     }
 
     fn read_cached(&self, offset: u64, len_bytes: usize) -> Option<Bytes> {

@@ -36,6 +36,8 @@ use crate::{
     writer::Writer,
 };
 
+/// A client's reads from this length on are direct. Reading ahead gains them nothing.
+const DIRECT_BYTES_MIN: usize = 1 << 20;
 /// Longest record that is read without another thread: copying and checking it takes about as long as a hand-over.
 const CACHED_BYTES_MAX: u64 = 256 << 10;
 /// Left behind by a poisoned volume, as well as it could.
@@ -332,8 +334,25 @@ impl Store {
     /// # Errors
     /// [`Error::NotFound`], [`Error::Range`]; [`Error::Corrupt`] and [`Error::Read`]: use another shard and report.
     pub fn read(&self, id: ShardId, offset_bytes: u64, len_bytes: u64) -> Result<ShardData, Error> {
+        self.read_for(Purpose::Client, id, offset_bytes, len_bytes)
+    }
+
+    /// As [`Store::read`]. What is long, or for repair, goes past the page cache: it would push out what viewers read again.
+    /// # Errors
+    /// As there.
+    pub fn read_for(
+        &self,
+        purpose: Purpose,
+        id: ShardId,
+        offset_bytes: u64,
+        len_bytes: u64,
+    ) -> Result<ShardData, Error> {
+        let direct_from = if purpose == Purpose::Repair { CHUNK_BYTES } else { DIRECT_BYTES_MIN };
         self.where_it_lies(id, |place, file| {
-            let read = |offset, len| file.read(offset, len).map_err(|error| self.unread(id, error));
+            let read = |offset, len| {
+                let direct = (len >= direct_from).then(|| file.read_direct(offset, len)).flatten();
+                direct.map_or_else(|| self.read_bytes(id, file, offset, len), Ok)
+            };
             self.read_place(id, place, read, offset_bytes, len_bytes)
         })
     }
@@ -353,8 +372,8 @@ impl Store {
     /// As for [`Store::read`].
     pub fn header(&self, id: ShardId) -> Result<ShardHeader, Error> {
         self.where_it_lies(id, |place, file| {
-            let bytes = file.read(place.offset(), to_usize(SECTOR_BYTES.min(place.span_bytes())));
-            self.decode(id, place, &bytes.map_err(|error| self.unread(id, error))?).map(|(header, _)| header)
+            let bytes = self.read_bytes(id, file, place.offset(), to_usize(SECTOR_BYTES.min(place.span_bytes())))?;
+            self.decode(id, place, &bytes).map(|(header, _)| header)
         })
     }
 
@@ -431,6 +450,12 @@ impl Store {
 
     fn locate(&self, id: ShardId) -> Result<(Place, Arc<dyn DiskFile>), Error> {
         self.read_table().locate(id).ok_or_else(|| self.not_found(id))
+    }
+
+    fn read_bytes(&self, shard: ShardId, file: &dyn DiskFile, offset: u64, len_bytes: usize) -> Result<Bytes, Error> {
+        let mut bytes = vec![0; len_bytes];
+        file.read_at(offset, &mut bytes).map_err(|error| self.unread(shard, error))?;
+        Ok(bytes.into())
     }
 
     /// What a failed read says of the shard: nothing, unless the medium is to blame.

@@ -229,20 +229,20 @@ fn a_real_directory_holds_a_volume_for_one_process() {
 }
 
 #[test]
-fn a_real_file_reads_alike_past_the_page_cache_through_it_and_without_waiting() {
+fn a_real_file_gives_the_same_bytes_directly_and_from_the_cache() {
     use crate::{FileDisk, file_disk::FileDiskOptions};
     let directory = tempfile::tempdir().unwrap();
     let file = FileDisk::open(directory.path(), FileDiskOptions::default()).unwrap().create("file", 0).unwrap();
     let content: Vec<u8> = (0..=250).cycle().take((2 << 20) + 77).collect();
     file.write_at(0, &[&content]).unwrap();
     for (from, len) in [(0, 1 << 20), (4_097, (1 << 20) + 3), (1 << 20, (1 << 20) + 77), (5, 70_000)] {
-        assert!(file.read(from as u64, len).unwrap() == content[from..from + len], "{len} from {from}");
-        // Some file systems never say that they have it.
-        assert!(file.read_cached(from as u64, len).is_none_or(|read| read == content[from..from + len]));
+        // A file system may have neither way.
+        for read in [file.read_direct(from as u64, len), file.read_cached(from as u64, len)].into_iter().flatten() {
+            assert!(read == content[from..from + len], "{len} from {from}");
+        }
     }
     let (from, beyond) = (1 << 20, (1 << 20) + 78);
-    assert_eq!(file.read(from, beyond).unwrap_err().kind(), std::io::ErrorKind::UnexpectedEof);
-    assert!(file.read_cached(from, beyond).is_none());
+    assert!(file.read_direct(from, beyond).is_none() && file.read_cached(from, beyond).is_none());
 }
 
 #[test]

@@ -160,11 +160,18 @@ impl Volume {
     }
 
     /// Reads and verifies the chunks that hold a range of a shard.
-    pub fn get(&self, id: ShardId, offset_bytes: u64, len_bytes: u64) -> BoxFuture<'static, Result<ShardData, Error>> {
+    pub fn get(
+        &self,
+        id: ShardId,
+        offset_bytes: u64,
+        len_bytes: u64,
+        purpose: Purpose,
+    ) -> BoxFuture<'static, Result<ShardData, Error>> {
         let (shared, began) = (self.shared.clone(), self.shared.env.now());
-        let read = match shared.store.read_cached(id, offset_bytes, len_bytes) {
+        let cached = (purpose == Purpose::Client).then(|| shared.store.read_cached(id, offset_bytes, len_bytes));
+        let read = match cached.flatten() {
             Some(read) => Box::pin(std::future::ready(Ok(read))),
-            None => self.beside(move |store| store.read(id, offset_bytes, len_bytes)),
+            None => self.beside(move |store| store.read_for(purpose, id, offset_bytes, len_bytes)),
         };
         Box::pin(async move {
             let read = read.await?;

@@ -1,10 +1,11 @@
 //! A disk that can be made slow and whose next sync can be made to fail.
 //!
 //! **Invariants.** A delay comes before the operation, and never holds back `names`, `len`, `space`: they tell of the disk, they
-//! do not use it. A sync that is to fail does not reach the disk, and everything else does, once.
+//! do not use it. No read is said to be cached, or it could not be delayed. A sync that is to fail does not reach the disk, and everything else does, once.
 
 use std::{io, sync::Arc};
 
+use bytes::Bytes;
 use pacsvault_ports::disk::{Disk, DiskFile, Space};
 
 use super::Faults;
@@ -79,6 +80,11 @@ impl DiskFile for FaultyFile {
     fn read_at_uncached(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
         self.faults.delay();
         self.inner.read_at_uncached(offset, buffer)
+    }
+
+    fn read_direct(&self, offset: u64, len_bytes: usize) -> Option<Bytes> {
+        self.faults.delay();
+        self.inner.read_direct(offset, len_bytes)
     }
 
     fn write_at(&self, offset: u64, parts: &[&[u8]]) -> io::Result<()> {

@@ -115,7 +115,7 @@ fn all_that_waits_shares_one_sync() {
     assert!(block_on(join_all(puts)).iter().all(Result::is_ok));
     let kinds: Vec<_> = disk.log().into_iter().filter(|op| op.number > before).map(|op| op.kind).collect();
     assert_eq!(kinds, [OpKind::Write, OpKind::Sync]);
-    let read = volume.get(id(12), 0, u64::MAX);
+    let read = volume.get(id(12), 0, u64::MAX, Purpose::Client);
     let read = std::thread::spawn(move || block_on(read));
     while !read.is_finished() {
         env.run_all();
@@ -158,10 +158,10 @@ fn many_writers_readers_and_a_deleter_agree_with_what_reopening_finds() {
                     let second = volume.put(header, data.clone(), Purpose::Client);
                     let (first, second) = block_on(futures::future::join(first, second));
                     assert_eq!(first.unwrap(), second.unwrap());
-                    assert_eq!(block_on(volume.get(id(number), 0, u64::MAX)).unwrap().data, data);
+                    assert_eq!(block_on(volume.get(id(number), 0, u64::MAX, Purpose::Client)).unwrap().data, data);
                     if at % 2 == 0 {
                         assert_eq!(block_on(volume.delete(vec![id(number)], LogIndex(at))).unwrap(), 1);
-                        let gone = block_on(volume.get(id(number), 0, u64::MAX));
+                        let gone = block_on(volume.get(id(number), 0, u64::MAX, Purpose::Client));
                         assert!(matches!(gone, Err(Error::NotFound { .. })));
                     }
                 }
