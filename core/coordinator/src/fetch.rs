@@ -1,11 +1,10 @@
 //! One stripe on its way to a reader: which shards to ask for, in which order, what to do when one is slow or bad.
 //!
-//! **Invariants.** Bytes returned come only from shards that were proven: whole shards by their Merkle path to the root in
-//! the catalog, parts by the CRC32C of their chunks. Only who proves them otherwise may do without the digest ([`Proof`]). `k` shards
-//! (or the data shards wanted) end the fetch. It fails only when
-//! neither the present holders of `k` shards nor, asked last, those before the last move gave them. Calls that were not
-//! waited for run on until they end, so that slow and silent nodes are known the next time; each holds the fetch's working
-//! memory.
+//! **Invariants.** The header of every shard leads to the root in the catalog. With [`Proof::Digest`] its bytes do, too. With
+//! [`Proof::Frames`] **they are not proven here**: nothing of them may be used before it was decrypted. `k` shards (or the data shards
+//! wanted) end the fetch. It fails only when neither the present holders of `k` shards nor, asked last, those before the last move
+//! gave them. Calls that were not waited for run on until they end, so that slow and silent nodes are known the next time; each holds
+//! the fetch's working memory.
 
 use std::{
     collections::{BTreeSet, VecDeque},

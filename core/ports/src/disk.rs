@@ -11,7 +11,7 @@ use std::{io, sync::Arc};
 
 use bytes::Bytes;
 
-/// A file of the directory. All methods block.
+/// A file of the directory. Methods block, but for [`DiskFile::read_cached`].
 pub trait DiskFile: Send + Sync {
     /// Fills `buffer` from `offset`. `UnexpectedEof` when the file is shorter.
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()>;

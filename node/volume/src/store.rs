@@ -1,7 +1,7 @@
 //! The store of one volume: formatting, what is held, and verified reading. Appending is in `writer`, opening in `recover`.
 //!
-//! **Invariants.** Methods block, unless they say otherwise, and may be called from several threads. Locks are taken in the order compaction, writer,
-//! sync, table. Readers never wait for a sync. A reader whose shard is moved under it reads again from the new place.
+//! **Invariants.** Methods block, unless they say otherwise, and may be called from several threads. Locks are taken in
+//! the order compaction, writer, sync, table. Readers never wait for a sync. A reader whose shard is moved under it reads again from the new place.
 
 use std::{
     io,

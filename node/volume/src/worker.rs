@@ -159,7 +159,7 @@ impl Volume {
         })
     }
 
-    /// Reads and verifies the chunks that hold a range of a shard.
+    /// Reads and verifies the chunks that hold a range of a shard. `purpose` decides about the page cache: [`Store::read_for`].
     pub fn get(
         &self,
         id: ShardId,

@@ -1,7 +1,8 @@
 //! A disk that can be made slow and whose next sync can be made to fail.
 //!
 //! **Invariants.** A delay comes before the operation, and never holds back `names`, `len`, `space`: they tell of the disk, they
-//! do not use it. No read is said to be cached, or it could not be delayed. A sync that is to fail does not reach the disk, and everything else does, once.
+//! do not use it. No read is said to be cached, or it could not be delayed.
+//! A sync that is to fail does not reach the disk, and everything else does, once.
 
 use std::{io, sync::Arc};
 
