@@ -79,6 +79,7 @@ impl Goal<'_> {
 /// Part of a shard, `columns` of it, aligned to chunks (except at the shard's end).
 pub struct Part {
     pub shard: ShardIndex,
+    pub header: ShardHeader,
     pub data: Bytes,
 }
 
@@ -259,7 +260,7 @@ pub async fn gather(cluster: &Arc<Cluster>, layout: &Arc<Layout>, goal: &Goal<'_
             },
         };
         match next {
-            Some((shard, _, Ok(data))) => parts.push(Part { shard, data }),
+            Some((shard, _, Ok((header, data)))) => parts.push(Part { shard, header, data }),
             Some((shard, volume, Err(fault))) => {
                 tracing::warn!(stripe = %goal.stripe, %shard, %volume, code = fault.code, reason = %fault, "shard unreadable; decoding around it");
                 pacsvault_model::sometimes!("recovery: read went around a shard that failed");
@@ -289,8 +290,8 @@ fn take(queue: &mut VecDeque<Candidate>, count: usize) -> Vec<Candidate> {
     queue.drain(..count.min(queue.len())).collect()
 }
 
-/// What became of one question: which shard, which volume, and its bytes.
-type Answer = (ShardIndex, VolumeId, Result<Bytes, Fault>);
+/// What became of one question: which shard, which volume, and its header and bytes.
+type Answer = (ShardIndex, VolumeId, Result<(ShardHeader, Bytes), Fault>);
 
 /// Asks for one shard. The call runs on by itself, so that a volume that times out is noticed although the stripe was
 /// long read without it.
@@ -310,7 +311,7 @@ fn begin(
             task_cluster.note_failure(&layout, volume, fault);
         }
         // The fetch may have ended without this one.
-        let _ = done.send(result.map(|(_, data)| data));
+        let _ = done.send(result);
         drop(work);
     })));
     let stopping = |_| Err(Fault::new(Class::Retry, "PV-STOPPING", "this process is stopping; read again elsewhere"));

@@ -44,7 +44,7 @@ fn check_stripe(sealed: &SealedInstance, stripe: StripeIndex) -> Result<(), Faul
 }
 
 impl Coordinator {
-    /// Any `k` whole shards of a stripe, except those in `exclude`: own site first, slow ones hedged, bad ones replaced.
+    /// Any `k` whole shards of a stripe with their headers, except those in `exclude`: own site first, slow ones hedged, bad ones replaced.
     ///
     /// Waits for memory, so only for callers that hold no other bytes of this coordinator's reads.
     ///
@@ -55,7 +55,7 @@ impl Coordinator {
         sealed: &SealedInstance,
         stripe: StripeIndex,
         exclude: &BTreeSet<ShardIndex>,
-    ) -> Result<Vec<(ShardIndex, Bytes)>, Fault> {
+    ) -> Result<Vec<(ShardHeader, Bytes)>, Fault> {
         check_stripe(sealed, stripe)?;
         let code = sealed.seal.code;
         let shard_bytes = code.shard_bytes(sealed.seal.stripes[stripe.0 as usize].stripe_bytes);
@@ -67,7 +67,7 @@ impl Coordinator {
         let goal = Goal { sealed, stripe, data, columns, proof: Proof::Digest, exclude, work };
         let layout = self.cluster.layout().await?;
         let parts = gather(&self.cluster, &layout, &goal).await.map_err(|unread| unread.fault)?;
-        Ok(parts.into_iter().map(|part| (part.shard, held(part.data, &content))).collect())
+        Ok(parts.into_iter().map(|part| (part.header, held(part.data, &content))).collect())
     }
 
     /// This very shard from this very volume, whole, with its header.

@@ -179,7 +179,9 @@ async fn any_k_whole_shards_are_read_near_ones_first_without_those_excluded() {
     let sealed = put(&coordinator, 1, &content(300_000)).await.sealed;
     let near = |shard: &ShardIndex| sealed.seal.stripes[0].placement[usize::from(shard.0)].0[0] % 3 == 1;
     let all: BTreeSet<ShardIndex> = (0..6).map(ShardIndex).collect();
-    let names = |shards: Vec<(ShardIndex, Bytes)>| shards.into_iter().map(|(shard, _)| shard).collect::<BTreeSet<_>>();
+    let names = |shards: Vec<(pacsvault_model::shard::ShardHeader, Bytes)>| {
+        BTreeSet::from_iter(shards.iter().map(|(header, _)| header.id.shard))
+    };
     let own: BTreeSet<_> = all.iter().filter(|shard| near(shard)).copied().collect();
     let read = coordinator.read_shards(&sealed, StripeIndex(0), &BTreeSet::new()).await.expect("reads");
     assert!(read.iter().all(|(_, data)| data.len() == 150_040));

@@ -101,10 +101,9 @@ impl Label {
     }
 }
 
-/// The stripe's root, and the headers of all its shards, computed from their bytes: what is written with new content and
-/// what is checked before shards that were made again are written.
+/// The root of a new stripe and the headers of all its shards, computed from their bytes.
 ///
-/// `label`: that of the stripe, for each of its shards. `shards`: all `k + m` of them, in order. Panics with another count than 1 to `SHARDS_MAX`, as [`merkle::root`] does.
+/// `label`: that of the stripe, for each of its shards. `shards`: all `k + m` of them, in order. Panics as [`Proofs::of`] does.
 pub fn headers_of<B: AsRef<[u8]>>(
     instance: InstanceId,
     stripe: StripeIndex,
@@ -113,20 +112,33 @@ pub fn headers_of<B: AsRef<[u8]>>(
     label: &Bytes,
     shards: &[B],
 ) -> (Digest, Vec<ShardHeader>) {
-    let digests: Vec<Digest> = shards.iter().map(|shard| Digest::of(shard.as_ref())).collect();
-    let root = merkle::root(&digests);
-    let paths = merkle::paths(&digests);
-    let proofs = (0..=u8::MAX).map(ShardIndex).zip(shards).zip(digests.into_iter().zip(paths));
-    let headers = proofs.map(|((shard, data), (digest, merkle_path))| ShardHeader {
-        id: ShardId { instance, stripe, shard },
-        code,
-        stripe_bytes,
-        digest,
-        merkle_path,
-        chunk_crcs: checksum::chunk_crcs(data.as_ref()),
-        label: label.clone(),
-    });
-    (root, headers.collect())
+    let proofs = Proofs::of(shards.iter().map(|shard| Digest::of(shard.as_ref())).collect());
+    let header = |(shard, data): (u8, &B)| {
+        proofs.header(ShardId { instance, stripe, shard: ShardIndex(shard) }, code, stripe_bytes, label, data.as_ref())
+    };
+    (proofs.root, (0..=u8::MAX).zip(shards).map(header).collect())
+}
+
+/// What ties the shards of one stripe to its root.
+pub struct Proofs {
+    /// As the catalog has it.
+    pub root: Digest,
+    digests: Vec<Digest>,
+    paths: Vec<Vec<Digest>>,
+}
+
+impl Proofs {
+    /// From the digests of all `k + m` shards, in order. Panics with another count than 1 to `SHARDS_MAX`, as [`merkle::root`] does.
+    pub fn of(digests: Vec<Digest>) -> Self {
+        Self { root: merkle::root(&digests), paths: merkle::paths(&digests), digests }
+    }
+
+    /// The header of one of these shards, whose bytes are `data`. Panics if the stripe has no such shard.
+    pub fn header(&self, id: ShardId, code: Code, stripe_bytes: u64, label: &Bytes, data: &[u8]) -> ShardHeader {
+        let at = usize::from(id.shard.0);
+        let (digest, merkle_path, chunk_crcs) = (self.digests[at], self.paths[at].clone(), checksum::chunk_crcs(data));
+        ShardHeader { id, code, stripe_bytes, digest, merkle_path, chunk_crcs, label: label.clone() }
+    }
 }
 
 /// Says that a shard is durable: its bytes and its record are covered by a completed sync of the volume.

@@ -29,10 +29,10 @@ use pacsvault_model::{
     catalog::{Command, Outcome, Rejection, Relocate, SealedInstance, query},
     codec::Coder,
     health::{Task, report::Done},
-    ids::{ShardIndex, SiteName, VolumeId, WallMillis},
+    ids::{Digest, ShardIndex, SiteName, VolumeId, WallMillis},
     layout::{Layout, NodeState, VolumeState, profile::Code},
     limits::RELOCATE_WINDOW_MILLIS,
-    shard::{DurableShard, Label, ShardHeader, headers_of},
+    shard::{DurableShard, Label, Proofs, ShardHeader, ShardId},
 };
 use pacsvault_ports::{
     crash,
@@ -407,30 +407,33 @@ impl Job<'_> {
             (self.task.instance, self.task.stripe, seal.stripe_bytes, seal.shard_root);
         let (wanted, label) = (absent.to_vec(), Label::of(self.sealed, stripe).encode());
         let work = move || {
-            let mut places = vec![None; code.total()];
-            for (shard, data) in shards {
-                places[usize::from(shard.0)] = Some(data);
+            let (mut places, mut proven) = (vec![None; code.total()], vec![None; code.total()]);
+            for Copy { header, data } in shards {
+                let at = usize::from(header.id.shard.0);
+                (places[at], proven[at]) = (Some(data), Some(header.digest));
             }
             let all: Vec<ShardIndex> = (0..=u8::MAX).map(ShardIndex).take(code.total()).collect();
             let all = coder.rebuild(&places, &all).map_err(|error| failed(Class::Bug, error.to_string()))?;
-            let (made, headers) = headers_of(instance, stripe, code, bytes, &label, &all);
+            // What was read has been hashed already.
+            let digests = proven.into_iter().zip(&all).map(|(proven, data)| proven.unwrap_or_else(|| Digest::of(data)));
+            let proofs = Proofs::of(digests.collect());
             pacsvault_model::sometimes!("recovery: lost shards made again");
-            if made != root {
+            if proofs.root != root {
                 return Ok(Err("its sound shards do not belong to one another: it was written wrongly".to_owned()));
             }
-            let made = headers.into_iter().zip(all).map(|(header, data)| (header.id.shard, Copy { header, data }));
-            Ok(Ok(made.filter(|(shard, _)| wanted.contains(shard)).collect()))
+            let made = (0..=u8::MAX).map(ShardIndex).zip(all).filter(|(shard, _)| wanted.contains(shard));
+            let copy = |(shard, data): (ShardIndex, Bytes)| {
+                let header = proofs.header(ShardId { instance, stripe, shard }, code, bytes, &label, &data);
+                (shard, Copy { header, data })
+            };
+            Ok(Ok(made.map(copy).collect()))
         };
         let made = blocking(self.worker.env.as_ref(), work).await;
         made.ok_or_else(|| Fault::new(Class::Retry, "PV-STOPPING", "this node is stopping"))?
     }
 
     /// Any `k` sound shards, own site first.
-    async fn gather(
-        &self,
-        absent: &[ShardIndex],
-        tally: &mut Tally,
-    ) -> Result<Result<Vec<(ShardIndex, Bytes)>, String>, Fault> {
+    async fn gather(&self, absent: &[ShardIndex], tally: &mut Tally) -> Result<Result<Vec<Copy>, String>, Fault> {
         let k = self.sealed.seal.code.data();
         let persisted = |shard: &ShardIndex| self.task.persisted & (1 << shard.0) != 0;
         let all = || (0..=u8::MAX).map(ShardIndex).zip(&self.task.expected);
@@ -444,13 +447,13 @@ impl Job<'_> {
             match read {
                 Ok(shards) => {
                     tally.read += self.shard_bytes * shards.len() as u64;
-                    if shards.iter().any(|(shard, _)| self.is_elsewhere(*shard)) {
+                    if shards.iter().any(|(header, _)| self.is_elsewhere(header.id.shard)) {
                         pacsvault_model::sometimes!("recovery: repair read shards of other sites");
                     }
-                    for (shard, _) in &shards {
-                        self.count_wan(tally, self.task.expected[usize::from(shard.0)]);
+                    for (header, _) in &shards {
+                        self.count_wan(tally, self.task.expected[usize::from(header.id.shard.0)]);
                     }
-                    return Ok(Ok(shards));
+                    return Ok(Ok(shards.into_iter().map(|(header, data)| Copy { header, data }).collect()));
                 }
                 Err(fault) => tracing::debug!(stripe = %self.task.stripe, %fault, "looking for each shard by itself"),
             }
@@ -464,11 +467,7 @@ impl Job<'_> {
     }
 
     /// Looks for every shard wherever it may be, and learns why it is not there.
-    async fn gather_singly(
-        &self,
-        k: usize,
-        tally: &mut Tally,
-    ) -> Result<Result<Vec<(ShardIndex, Bytes)>, String>, Fault> {
+    async fn gather_singly(&self, k: usize, tally: &mut Tally) -> Result<Result<Vec<Copy>, String>, Fault> {
         pacsvault_model::sometimes!("recovery: repair looked for each shard by itself");
         let mut have = Vec::new();
         let mut misses = BTreeMap::new();
@@ -481,7 +480,7 @@ impl Job<'_> {
             tally.add(read);
             misses.insert(shard, missed);
             match found {
-                Some(data) => have.push((shard, data)),
+                Some(copy) => have.push(copy),
                 None => asked.extend(rest.next().map(|shard| self.look_for(shard))),
             }
             if have.len() >= k {
@@ -495,7 +494,7 @@ impl Job<'_> {
     }
 
     /// One shard from any of its holders that are there, why the others did not give it, and what was moved.
-    async fn look_for(&self, shard: ShardIndex) -> (ShardIndex, Option<Bytes>, Vec<Miss>, Tally) {
+    async fn look_for(&self, shard: ShardIndex) -> (ShardIndex, Option<Copy>, Vec<Miss>, Tally) {
         let (mut misses, mut tally) = (Vec::new(), Tally::default());
         let target = self.task.moves.iter().find(|(moved, _)| *moved == shard).map(|(_, target)| *target);
         let holders = self.holders(shard, target);
@@ -508,7 +507,7 @@ impl Job<'_> {
                 false => Err(Fault::new(Class::Retry, "PV-UNREACHABLE", "its node is not up")),
             };
             match read {
-                Ok(copy) => return (shard, Some(copy.data), misses, tally),
+                Ok(copy) => return (shard, Some(copy), misses, tally),
                 Err(fault) => misses.push(self.miss(shard, volume, &fault)),
             }
         }
