@@ -1,6 +1,7 @@
 //! Measures one replica's catalog while it grows tenfold, again and again: `cargo xtask bench growth`.
 //!
 //! Studies have 200 instances. Each size is measured on a store that was just opened, so its own cache is cold, though not the system's.
+//! `growth_bench DIR 100000000 keep` leaves the catalog in `DIR`, and goes on with what is there: filling it takes over an hour.
 //! `growth_bench DIR 1000000 bucket` measures the listings of S3 in one bucket with so many keys instead.
 
 mod catalog;
@@ -8,7 +9,7 @@ mod catalog;
 use std::{
     env,
     error::Error,
-    fs,
+    fs, iter,
     path::Path,
     time::{Duration, Instant},
 };
@@ -16,7 +17,7 @@ use std::{
 use catalog::{Catalog, key, mixed, seal_of};
 use pacsvault_model::{
     catalog::{
-        Command,
+        Command, Overlay,
         command::Attribute,
         govern::{
             bucket::{Change, Kind, Put},
@@ -28,7 +29,7 @@ use pacsvault_model::{
     limits::LIST_ROWS_MAX,
     wire::v1,
 };
-use pacsvault_ports::peer::Scope;
+use pacsvault_ports::{kv::Durability, peer::Scope};
 
 const PER_STUDY: u64 = 200;
 /// The first size that is measured.
@@ -91,22 +92,55 @@ fn bucket(dir: &Path, keys: u64) -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-fn main() -> Result<(), Box<dyn Error>> {
-    let dir = tempfile::tempdir_in(env::args().nth(1).ok_or("usage: growth_bench DIR [INSTANCES [bucket]]")?)?;
-    let largest: u64 = env::args().nth(2).map_or(Ok(10 * SMALLEST), |text| text.parse())?;
-    if env::args().nth(3).is_some_and(|what| what == "bucket") {
-        return bucket(dir.path(), largest);
+/// How many instances are there: those with the lowest numbers.
+fn stored(catalog: &Catalog) -> Result<u64, Box<dyn Error>> {
+    let mut range = 0..u64::from(u32::MAX);
+    while range.start < range.end {
+        let middle = range.start.midpoint(range.end);
+        let found = query::lookup(&catalog.view, &key(middle / PER_STUDY, middle % PER_STUDY), None)?;
+        range = if found.is_some() { middle + 1..range.end } else { range.start..middle };
     }
+    Ok(range.start)
+}
+
+/// As a node does at its first start with a release whose derived tables differ.
+fn make_tables_again(catalog: &mut Catalog) -> Result<(), Box<dyn Error>> {
+    loop {
+        let mut overlay = Overlay::new(&catalog.view);
+        let goes_on = catalog.machine.rebuild_derived(&mut overlay)?;
+        catalog.view.0.write(overlay.into_batch(), Durability::Buffered)?;
+        if !goes_on {
+            return Ok(catalog.view.0.flush()?);
+        }
+    }
+}
+
+fn main() -> Result<(), Box<dyn Error>> {
+    let (place, mode) =
+        (env::args().nth(1).ok_or("usage: growth_bench DIR [INSTANCES [keep|bucket]]")?, env::args().nth(3));
+    let largest: u64 = env::args().nth(2).map_or(Ok(10 * SMALLEST), |text| text.parse())?;
+    let scratch = tempfile::tempdir_in(&place)?;
+    let dir = match mode.as_deref() {
+        None => scratch.path(),
+        Some("keep") => Path::new(&place),
+        Some("bucket") => return bucket(scratch.path(), largest),
+        Some(other) => return Err(format!("{other} is neither keep nor bucket").into()),
+    };
     println!(
-        "| instances | bytes each | lookup, p99 | listing a study, p99 | applying a seal, p99 | snapshot: pause, rest | opening | memory at most |"
+        "| instances | bytes each | lookup, p99 | listing a study, p99 | applying a seal, p99 | snapshot: pause, rest | opening | tables made again | memory at most |"
     );
-    let (mut stored, mut size) = (0, SMALLEST.min(largest).max(PER_STUDY));
-    while size <= largest {
-        let mut catalog = Catalog::open(dir.path(), PER_STUDY)?;
+    let sizes = iter::successors(Some(SMALLEST.min(largest).max(PER_STUDY)), |size| size.checked_mul(10));
+    for size in sizes.take_while(|size| *size <= largest) {
+        let mut catalog = Catalog::open(dir, PER_STUDY)?;
+        let stored = stored(&catalog)?;
+        if stored >= 2 * size + SAMPLES {
+            continue;
+        }
         catalog.store(stored..size)?;
         catalog.view.0.flush()?;
         drop(catalog);
-        let (mut catalog, opening) = timed(|| Catalog::open(dir.path(), PER_STUDY))?;
+        let next = stored.max(size);
+        let (mut catalog, opening) = timed(|| Catalog::open(dir, PER_STUDY))?;
         let any = |round: u64| key(mixed(round) % (size / PER_STUDY), round % PER_STUDY);
         let lookup = p99(|round| {
             let (found, took) = timed(|| query::lookup(&catalog.view, &any(round), None))?;
@@ -117,16 +151,17 @@ fn main() -> Result<(), Box<dyn Error>> {
             let study = Scope::Study(key.study().ok_or("an instance")?.clone());
             Ok(timed(|| query::list(&catalog.view, &key.tenant, &study, &[], LIST_ROWS_MAX))?.1)
         })?;
-        let seal = p99(|round| catalog.store(size + round..size + round + 1))?;
+        let seal = p99(|round| catalog.store(next + round..next + round + 1))?;
         let (frozen, pause) = timed(|| catalog.view.0.freeze())?;
         let (checkpoint, snapshot) = timed(frozen)?;
         let bytes = checkpoint.files().iter().map(|file| file.len_bytes).sum::<u64>() / size;
+        drop(checkpoint);
+        let ((), remaking) = timed(|| make_tables_again(&mut catalog))?;
         let status = fs::read_to_string("/proc/self/status")?;
         let memory = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).unwrap_or_default().trim();
         println!(
-            "| {size} | {bytes} | {lookup:.0?} | {listing:.1?} | {seal:.0?} | {pause:.0?}, {snapshot:.1?} | {opening:.1?} | {memory} |"
+            "| {size} | {bytes} | {lookup:.0?} | {listing:.1?} | {seal:.0?} | {pause:.0?}, {snapshot:.1?} | {opening:.1?} | {remaking:.1?} | {memory} |"
         );
-        (stored, size) = (size + SAMPLES, size * 10);
     }
     Ok(())
 }

@@ -150,7 +150,7 @@ fn main() {
     let start = Instant::now();
     let mut again = Machine::load(&state).expect("the state loads");
     let mut overlay = Overlay::new(&state);
-    again.rebuild_derived(&mut overlay).expect("the records are readable");
+    while again.rebuild_derived(&mut overlay).expect("the records are readable") {}
     let rebuilding = start.elapsed().as_secs_f64();
     println!("{seals} seals, {SEALS_PER_ENTRY} per entry, {} bytes of log each", bytes / entries.len().max(1) / 256);
     println!("decode entry       {:>9.0} seals/s", count / decoding);

@@ -596,7 +596,7 @@ fn sums_of_a_state_that_knew_none_are_made_again_before_the_next_entry() {
     assert!(replica.machine.derived_stale());
     let mut machine = Machine::load(&replica.state).unwrap();
     let mut overlay = Overlay::new(&replica.state);
-    machine.rebuild_derived(&mut overlay).unwrap();
+    while machine.rebuild_derived(&mut overlay).unwrap() {}
     assert!(!machine.derived_stale());
     assert_eq!(groups(&overlay).unwrap(), groups(&whole).unwrap());
     replica.one(START, Command::RetryQuarantined);
@@ -604,4 +604,29 @@ fn sums_of_a_state_that_knew_none_are_made_again_before_the_next_entry() {
     assert_eq!(groups(&replica.state).unwrap(), groups(&whole).unwrap());
     replica.reload();
     assert!(!replica.machine.derived_stale());
+}
+
+#[test]
+fn tables_are_made_again_in_small_pieces_of_which_only_the_last_is_trusted() {
+    const INSTANCES: u16 = 2_500;
+    let (mut replica, _) = stored();
+    for number in 0..INSTANCES {
+        let key = format!("main/1.3/1.3.{}/1.3.{number}", number % 2);
+        replica.sealed(START, seal(&key, "content", instance(START, u64::from(number) + 2)));
+    }
+    let whole = replica.state.clone();
+    let (mut machine, mut goes_on) = (Machine::load(&whole).unwrap(), true);
+    while goes_on {
+        let mut overlay = Overlay::new(&replica.state);
+        goes_on = machine.rebuild_derived(&mut overlay).unwrap();
+        assert!(overlay.len() < usize::from(INSTANCES) / 2, "{} rows at once", overlay.len());
+        let batch = overlay.into_batch();
+        replica.write(batch);
+        assert_eq!(Machine::load(&replica.state).unwrap().derived_stale(), goes_on, "after a crash here");
+    }
+    // But for the entries in which the studies were changed last.
+    let lasting = |state: &BTreeMap<Vec<u8>, Vec<u8>>| {
+        Vec::from_iter(state.clone().into_iter().filter(|(key, _)| !matches!(key[0], 0x2b | 0x2c)))
+    };
+    assert!(lasting(&replica.state) == lasting(&whole));
 }

@@ -637,7 +637,7 @@ fn check_derived(replica: &Replica, model: &Model) {
     // Made again from the records alone, they are the same rows.
     let mut machine = pacsvault_model::catalog::Machine::load(state).unwrap();
     let mut overlay = Overlay::new(state);
-    machine.rebuild_derived(&mut overlay).unwrap();
+    while machine.rebuild_derived(&mut overlay).unwrap() {}
     assert_eq!(groups(&overlay).unwrap(), groups(state).unwrap());
 }
 

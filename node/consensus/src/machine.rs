@@ -27,8 +27,8 @@ impl Catalog {
         Ok(Self { machine: Machine::load(&view)?, view })
     }
 
-    /// The changes that make the derived tables those of the records, when they are not: after another release
-    /// has applied entries, or a snapshot of one was taken over. One pass over all records.
+    /// The next changes that make the derived tables those of the records, while they are not: after another release
+    /// has applied entries, or a snapshot of one was taken over. Write them before asking again.
     pub(crate) fn rebuild_derived(&mut self) -> Result<Option<Batch>, Error> {
         if !self.machine.derived_stale() {
             return Ok(None);

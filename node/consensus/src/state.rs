@@ -55,6 +55,8 @@ const MEMBERSHIP: &[u8] = b"~raft/membership";
 const APPLY_ENTRIES_MAX: usize = 128;
 /// Most bytes of entries applied in one batch: 2 MiB keeps the store's write buffer far from full.
 const APPLY_BYTES_MAX: usize = 2 << 20;
+/// While derived tables are made again, the log says so after so many rows: some seconds.
+const TOLD_ROWS: usize = 2_000_000;
 /// Bytes copied at once when a checkpoint is installed from the same process.
 const COPY_BYTES: usize = 1 << 20;
 
@@ -144,11 +146,18 @@ fn load(kv: &Arc<dyn Kv>, env: &SharedEnv) -> Result<Gate, Error> {
         None => StoredMembership::default(),
     };
     let mut catalog = Catalog::load(kv).map_err(|why| corrupt("catalog", chain(&why)))?;
-    let began = env.now();
-    if let Some(batch) = catalog.rebuild_derived().map_err(|why| corrupt("catalog", chain(&why)))? {
-        // CRASH(consensus.9): lost, the marker still says that the sums are old, and the next start makes them again.
+    let (began, mut rows) = (env.now(), 0);
+    while let Some(batch) = catalog.rebuild_derived().map_err(|why| corrupt("catalog", chain(&why)))? {
+        let before = rows;
+        rows += batch.changes.len();
+        if before == 0 || before / TOLD_ROWS < rows / TOLD_ROWS {
+            tracing::info!(rows, "making the catalog's sums and indexes again; this replica waits for that");
+        }
+        // CRASH(consensus.9): batches last in order, and only the last one sets the marks. Without it the next start begins anew.
         crash::point("consensus.9");
         kv.write(batch, Durability::Buffered)?;
+    }
+    if rows > 0 {
         let took_ms = env.now().0.saturating_sub(began.0).as_millis();
         tracing::info!(took_ms, "made the catalog's sums again from its records");
     }

@@ -5,11 +5,14 @@
 //!   the code it was made; a table whose mark says otherwise is made again from the records before the next entry is applied.
 //! - A table whose rows contradict what changes them is wrong: it is made again at once, and that is counted
 //!   ([`Machine::derived_remade`]), instead of stopping where every replica would stop.
+//! - Tables are made again piece by piece. The first piece takes the marks away and the last one sets them, so a part is never trusted.
 //!
 //! To add a table, implement [`Derived`] and name it in [`Tables::default`].
 
+use std::collections::VecDeque;
+
 use super::key_use::KeyUseTable;
-use super::machine::{Machine, load_rows};
+use super::machine::Machine;
 use super::studies::StudiesTable;
 use super::sums::SumsTable;
 use super::view::{Overlay, View};
@@ -17,7 +20,7 @@ use super::{Error, keys};
 use crate::ids::LogIndex;
 use crate::wire::{frame, open, v1};
 
-/// Rows deleted at once when a table is made again.
+/// Rows that are deleted or counted in one piece, when tables are made again.
 const ROWS: usize = 1_024;
 
 /// A table that follows from the live records.
@@ -47,11 +50,21 @@ pub(super) trait Derived: Send {
     fn reset(&mut self);
 }
 
+/// What making the tables again does with the rows of a range.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Pass {
+    Delete,
+    CountObjects,
+    CountVersions,
+}
+
 /// All derived tables of the catalog.
 pub(super) struct Tables {
     all: Vec<Box<dyn Derived>>,
     /// One of them is not to be trusted: they must be made again.
     stale: bool,
+    /// What is left of that, once it has begun.
+    passes: VecDeque<(Pass, keys::Range)>,
     remade: u64,
 }
 
@@ -59,7 +72,7 @@ impl Default for Tables {
     fn default() -> Self {
         let all: Vec<Box<dyn Derived>> =
             vec![Box::new(SumsTable::default()), Box::new(KeyUseTable::default()), Box::new(StudiesTable::default())];
-        Self { all, stale: false, remade: 0 }
+        Self { all, stale: false, passes: VecDeque::new(), remade: 0 }
     }
 }
 
@@ -113,30 +126,42 @@ impl Tables {
             return Ok(());
         }
         self.remade += u64::from(!self.stale);
-        self.rebuild(overlay, at)
+        while self.rebuild(overlay, at)? {}
+        Ok(())
     }
 
-    /// Makes all tables again from the records, in one pass over them. It is idempotent: after a crash it is done again.
-    fn rebuild(&mut self, overlay: &mut Overlay<'_>, at: LogIndex) -> Result<(), Error> {
-        for table in &mut self.all {
-            clear(overlay, table.rows())?;
-            table.reset();
+    /// Does one piece of making all tables again from the records. True while more is left.
+    fn rebuild(&mut self, overlay: &mut Overlay<'_>, at: LogIndex) -> Result<bool, Error> {
+        if self.passes.is_empty() {
+            for table in &mut self.all {
+                overlay.delete_outside_digest(keys::derived_mark(table.name()));
+                table.reset();
+                self.passes.push_back((Pass::Delete, table.rows()));
+            }
+            self.passes
+                .extend([(Pass::CountObjects, keys::all_objects()), (Pass::CountVersions, keys::all_versions())]);
         }
-        let mut count = |record: &v1::StoredVersion, is_newest: bool| {
-            self.all.iter_mut().try_for_each(|table| {
-                table.changed(None, Some(record))?;
-                if is_newest { table.newest(None, Some(record)) } else { Ok(()) }
-            })
-        };
-        load_rows(overlay, keys::all_objects(), |bytes| {
-            let object: v1::ObjectRecord = open("object record", bytes)?;
-            object.live.as_ref().map_or(Ok(()), |record| count(record, true))
-        })?;
-        load_rows(overlay, keys::all_versions(), |bytes| {
-            let record: v1::StoredVersion = open("version record", bytes)?;
-            if record.deleted.is_none() { count(&record, false) } else { Ok(()) }
-        })?;
-        for table in &mut self.all {
+        let (pass, (from, to)) = self.passes.pop_front().expect("filled above");
+        let rows = overlay.scan(&from, &to, ROWS)?;
+        if let Some((last, _)) = rows.get(ROWS - 1) {
+            self.passes.push_front((pass, (keys::after(last.clone()), to)));
+        }
+        for (key, value) in rows {
+            match pass {
+                Pass::Delete => overlay.delete_outside_digest(key),
+                Pass::CountObjects => {
+                    if let Some(record) = open::<v1::ObjectRecord>("object record", &value)?.live {
+                        self.changed(None, Some(&record))?;
+                        self.newest(None, Some(&record))?;
+                    }
+                }
+                Pass::CountVersions => {
+                    let record: v1::StoredVersion = open("version record", &value)?;
+                    self.changed(None, Some(&record).filter(|record| record.deleted.is_none()))?;
+                }
+            }
+        }
+        for table in self.all.iter_mut().filter(|_| pass != Pass::Delete) {
             if !table.settle(overlay, at)? {
                 return Err(Error::Inconsistent(format!(
                     "table {} contradicts the records it was made of",
@@ -144,8 +169,8 @@ impl Tables {
                 )));
             }
         }
-        self.stale = false;
-        Ok(())
+        self.stale = !self.passes.is_empty();
+        Ok(self.stale)
     }
 }
 
@@ -162,26 +187,16 @@ impl Machine {
         self.derived.remade
     }
 
-    /// Makes the derived tables right, in one pass over the records; write the overlay before serving.
+    /// Does one piece of making the derived tables again: about a thousand rows. True while more is left.
+    ///
+    /// A large catalog does not fit into one overlay: write each, in order, and take a new one. Serve nothing meanwhile.
     /// # Errors
     /// The state is unreadable.
-    pub fn rebuild_derived(&mut self, overlay: &mut Overlay<'_>) -> Result<(), Error> {
-        self.derived.rebuild(overlay, self.applied())?;
-        self.derived.mark(overlay, self.applied());
-        Ok(())
-    }
-}
-
-fn clear(overlay: &mut Overlay<'_>, (mut from, to): keys::Range) -> Result<(), Error> {
-    loop {
-        let rows = overlay.scan(&from, &to, ROWS)?;
-        let end = rows.len() < ROWS;
-        for (key, _) in rows {
-            from = keys::after(key.clone());
-            overlay.delete_outside_digest(key);
+    pub fn rebuild_derived(&mut self, overlay: &mut Overlay<'_>) -> Result<bool, Error> {
+        let goes_on = self.derived.rebuild(overlay, self.applied())?;
+        if !goes_on {
+            self.derived.mark(overlay, self.applied());
         }
-        if end {
-            return Ok(());
-        }
+        Ok(goes_on)
     }
 }

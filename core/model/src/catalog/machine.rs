@@ -228,7 +228,7 @@ impl Machine {
         if index <= self.meta.applied {
             return Err(Error::Order { index, applied: self.meta.applied });
         }
-        if self.derived_stale() {
+        while self.derived_stale() {
             self.rebuild_derived(overlay)?;
         }
         self.meta.time = self.meta.time.max(entry.time);

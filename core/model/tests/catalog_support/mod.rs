@@ -5,7 +5,7 @@ pub mod buckets;
 
 use std::collections::BTreeMap;
 
-use pacsvault_model::batch::Change;
+use pacsvault_model::batch::{Batch, Change};
 use pacsvault_model::catalog::command::JoinNode;
 use pacsvault_model::catalog::staged::Stage;
 use pacsvault_model::catalog::{
@@ -104,6 +104,12 @@ impl Replica {
             outcomes.push(self.machine.apply(&mut overlay, LogIndex(self.index), Term(3), entry)?);
         }
         let batch = overlay.into_batch();
+        self.write(batch);
+        Ok(outcomes)
+    }
+
+    /// Changes the state, behind the machine's back.
+    pub fn write(&mut self, batch: Batch) {
         for change in batch.changes {
             match change {
                 Change::Put(key, value) => drop(self.state.insert(key, value)),
@@ -111,7 +117,6 @@ impl Replica {
                 Change::DeleteRange(from, to) => self.state.retain(|key, _| *key < from || *key >= to),
             }
         }
-        Ok(outcomes)
     }
 
     /// As after a restart.
