@@ -30,11 +30,16 @@ use pacsvault_model::{
     ids::{ClusterId, Digest, InstanceId, ObjectKey, StripeIndex},
     layout::{Layout, Profile, placement::Placer},
 };
+use pacsvault_runtime::allocator::Allocator;
 use tonic::{
     client::Grpc,
     transport::{Channel, Endpoint},
 };
 use tonic_prost::ProstCodec;
+
+/// As in our programs. It serves the clients of both stores.
+#[global_allocator]
+static ALLOCATOR: Allocator = Allocator;
 
 /// Bytes of a value in etcd: those of a sealed record of one stripe.
 const VALUE_BYTES: usize = 600;

@@ -109,7 +109,7 @@ pub(crate) enum PayloadRow {
 pub(crate) fn stored(row: &impl Message) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(1 + row.encoded_len());
     bytes.push(FORMAT);
-    bytes.extend_from_slice(&row.encode_to_vec());
+    row.encode_raw(&mut bytes);
     bytes
 }
 

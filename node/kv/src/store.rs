@@ -299,7 +299,13 @@ fn flush(present: &Generation, journal: Journal) -> Result<(), KvError> {
 }
 
 fn translate(batch: Batch) -> WriteBatch {
-    let mut translated = WriteBatch::default();
+    /// Of the batch itself, and of each change: its kind and two lengths.
+    const HEAD_BYTES: usize = 12;
+    let bytes = |change: &Change| match change {
+        Change::Put(first, second) | Change::DeleteRange(first, second) => HEAD_BYTES + first.len() + second.len(),
+        Change::Delete(key) => HEAD_BYTES + key.len(),
+    };
+    let mut translated = WriteBatch::with_capacity_bytes(HEAD_BYTES + batch.changes.iter().map(bytes).sum::<usize>());
     for change in batch.changes {
         match change {
             Change::Put(key, value) => translated.put(key, value),

@@ -4,6 +4,8 @@
 //! the log and every replica as they are. On the wire, a field of messages and one of bytes are the same; so the schema declares
 //! `repeated Command`, and only here they are left encoded.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use prost::Message;
 
@@ -13,10 +15,10 @@ use crate::ids::WallMillis;
 use crate::limits::COMMANDS_PER_ENTRY_MAX;
 use crate::origin::Origin;
 
-/// A command with its encoding.
+/// A command with its encoding. Clones share both: each try and each hand-over makes one.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EncodedCommand {
-    command: Command,
+    command: Arc<Command>,
     bytes: Bytes,
 }
 
@@ -33,18 +35,18 @@ impl EncodedCommand {
 
     /// Reads a `v1::Command`, strictly: a replica that skipped a part of it would diverge.
     fn decode(bytes: Bytes) -> Parsed<Self> {
-        let message = v1::Command::decode(&*bytes).map_err(|error| Invalid::new("", error))?;
+        let message = v1::Command::decode(bytes.clone()).map_err(|error| Invalid::new("", error))?;
         if message.encoded_len() != bytes.len() {
             return Err(Invalid::new("", "has fields that this version does not know"));
         }
-        Ok(Self { command: message.try_into()?, bytes })
+        Ok(Self { command: Arc::new(message.try_into()?), bytes })
     }
 }
 
 impl From<Command> for EncodedCommand {
     fn from(command: Command) -> Self {
         let bytes = v1::Command::from(&command).encode_to_vec().into();
-        Self { command, bytes }
+        Self { command: Arc::new(command), bytes }
     }
 }
 
