@@ -43,6 +43,18 @@ pub async fn timeout<T>(env: &dyn Env, limit: Duration, future: impl Future<Outp
     }
 }
 
+/// The pause of a loop that runs every `period`: it ends when the monotonic time is a multiple of that, so the loops of an idle process
+/// share their wake-ups. It lasts from an eighth of the period to nine eighths.
+pub fn tick(env: &dyn Env, period: Duration) -> BoxFuture<'static, ()> {
+    env.sleep(until_tick(env.now(), period))
+}
+
+fn until_tick(now: MonoTime, period: Duration) -> Duration {
+    let least = period / 8;
+    let into = (now.0 + least).as_nanos().checked_rem(period.as_nanos()).unwrap_or(0);
+    least + period - Duration::from_nanos(u64::try_from(into).unwrap_or(0))
+}
+
 /// Runs `work` under [`Env::run_blocking`] and awaits its value; `None` when the node stops first.
 pub async fn blocking<T: Send + 'static>(env: &dyn Env, work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
     let (done, result) = futures::channel::oneshot::channel();
@@ -51,4 +63,18 @@ pub async fn blocking<T: Send + 'static>(env: &dyn Env, work: impl FnOnce() -> T
         let _ = done.send(work());
     }));
     result.await.ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ticks_do_not_drift_and_do_not_come_twice() {
+        let millis = Duration::from_millis;
+        for (now, left) in [(0, 1_000), (3_002, 998), (3_600, 400), (3_999, 1_001)] {
+            assert_eq!(until_tick(MonoTime(millis(now)), millis(1_000)), millis(left));
+        }
+        assert_eq!(until_tick(MonoTime(millis(7)), Duration::ZERO), Duration::ZERO);
+    }
 }

@@ -23,7 +23,7 @@ use pacsvault_model::{
     layout::{Layout, Node, NodeState},
 };
 use pacsvault_ports::{
-    env::{MonoTime, blocking, timeout},
+    env::{MonoTime, blocking, tick, timeout},
     peer::{GetStatus, NodeStatus},
 };
 
@@ -134,7 +134,7 @@ pub(crate) async fn run<R: AsyncRuntime>(replica: Weak<Inner<R>>) {
             memory = Memory::default();
             inner.net.followers().lead(BTreeSet::new());
         }
-        let pause = inner.env.sleep(EVERY);
+        let pause = tick(inner.env.as_ref(), EVERY);
         drop(inner);
         pause.await;
     }

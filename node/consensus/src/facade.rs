@@ -52,6 +52,7 @@ use crate::{
     server::Server,
     snapshot::PIECE_BYTES_MAX,
     state::{State, StateMachine, stopped},
+    ticks,
     types::{Member, Types, node_of},
 };
 
@@ -127,6 +128,7 @@ pub async fn start<R: AsyncRuntime>(
     let (entry_bytes_max, linger) = (options.entry_bytes_max, options.linger);
     let batcher = Batcher { raft: raft.clone(), net: net.clone(), queue, entry_bytes_max, linger };
     env.spawn(Box::pin(batcher.run()));
+    env.spawn(Box::pin(ticks::run(raft.clone(), net.clone(), options.election_max)));
     let server = Arc::new(Server::new(raft.clone(), net.clone()));
     let inner = Arc::new(Inner {
         options,
@@ -184,7 +186,8 @@ impl<R: AsyncRuntime> Inner<R> {
     }
 
     fn leader(&self) -> Option<(u64, Option<Member>)> {
-        let metrics = self.raft.server_metrics().borrow_watched().clone();
+        let watched = self.raft.server_metrics();
+        let metrics = watched.borrow_watched();
         let leader = metrics.current_leader?;
         Some((leader, metrics.membership_config.get_node(&leader).cloned()))
     }

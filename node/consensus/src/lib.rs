@@ -42,6 +42,7 @@ mod snapshot;
 pub mod state;
 pub mod suite;
 mod terms;
+mod ticks;
 pub mod types;
 pub mod voters;
 

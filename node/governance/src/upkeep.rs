@@ -14,7 +14,10 @@ use pacsvault_model::{
     ids::{Date, Extent, LogIndex, Tenant, WallMillis},
     wire::Invalid,
 };
-use pacsvault_ports::peer::{Class, Fault, Freshness, Warning, accepted};
+use pacsvault_ports::{
+    env::tick,
+    peer::{Class, Fault, Freshness, Warning, accepted},
+};
 
 use crate::{Error, Governance, protection, rules};
 
@@ -43,7 +46,7 @@ impl Governance {
         let env = &self.parts.env;
         let in_touch = async {
             loop {
-                env.sleep(LOOK_EVERY).await;
+                tick(env.as_ref(), LOOK_EVERY).await;
                 if !self.is_confirmed_within(Duration::from_secs((self.policy().offline_s() / 8).min(30))) {
                     // Requests tell of it.
                     let _ = self.confirm().await;
@@ -53,7 +56,7 @@ impl Governance {
         let working = async {
             let mut memory = Memory::default();
             loop {
-                env.sleep(LOOK_EVERY).await;
+                tick(env.as_ref(), LOOK_EVERY).await;
                 if let Err(Error(fault)) = self.look(&mut memory).await {
                     tracing::debug!(%fault, "rules and the trash wait");
                 }

@@ -7,7 +7,10 @@ use std::{sync::Arc, time::Duration};
 
 use futures::future::join_all;
 use pacsvault_model::health::report::{Heartbeat, ServedVolume};
-use pacsvault_ports::peer::{Class, Fault, PeerExt, Target};
+use pacsvault_ports::{
+    env::tick,
+    peer::{Class, Fault, PeerExt, Target},
+};
 
 use crate::{Healer, leader::target_of, telemetry};
 
@@ -26,7 +29,7 @@ impl Healer {
                 }
             });
             self.parts.env.spawn(beat);
-            self.parts.env.sleep(every).await;
+            tick(self.parts.env.as_ref(), every).await;
         }
     }
 

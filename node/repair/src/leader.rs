@@ -21,7 +21,7 @@ use pacsvault_model::{
     limits::COMMANDS_PER_ENTRY_MAX,
 };
 use pacsvault_ports::{
-    env::blocking,
+    env::{blocking, tick},
     peer::{Class, Fault, PeerExt, Target},
 };
 
@@ -85,6 +85,7 @@ impl Healer {
         if leader.as_ref().is_none_or(|known| known.term != status.term) {
             tracing::info!(term = %status.term, "looks after the cluster's health");
             telemetry::leads(true);
+            self.wake.notify_one();
             let pace = &self.parts.pace;
             *leader = Some(LeaderState {
                 term: status.term,
@@ -109,11 +110,11 @@ impl Healer {
             let pause = match asked {
                 Some((commands, wakeup)) => {
                     self.propose(commands);
-                    wakeup.saturating_sub(now).clamp(Duration::from_millis(5), half)
+                    self.parts.env.sleep(wakeup.saturating_sub(now).clamp(Duration::from_millis(5), half))
                 }
-                None => half,
+                None => tick(self.parts.env.as_ref(), half),
             };
-            self.parts.env.sleep(pause).await;
+            pause.await;
         }
     }
 
@@ -146,8 +147,10 @@ impl Healer {
             if let Err(fault) = self.step(&mut bench).await {
                 tracing::warn!(code = fault.code, %fault, "cannot look after the cluster's health now");
             }
-            let pause = (self.parts.pace.heartbeat / 4).max(PAUSE_MIN);
-            select(self.parts.env.sleep(pause), std::pin::pin!(self.wake.notified())).await;
+            // Who begins to lead is woken.
+            let (beat, leads) = (self.parts.pace.heartbeat, self.lock_leader_state().is_some());
+            let pause = if leads { (beat / 4).max(PAUSE_MIN) } else { beat * IDLE_BEATS };
+            select(tick(self.parts.env.as_ref(), pause), std::pin::pin!(self.wake.notified())).await;
         }
     }
 
@@ -191,7 +194,13 @@ impl Healer {
         // Somebody may wait for the end of a lease.
         let waiting = waiting || known.lease.is_some();
         let busy = bench.moved || waiting;
-        let gap = if pass.ended() && busy { beat } else { beat * IDLE_BEATS };
+        // The last task has ended: what it left to do, or that all is whole, is wanted now.
+        let is_through = bench.moved && self.leader(|leader| leader.queue.idle()) == Some(true);
+        let gap = match (pass.ended() && busy, is_through) {
+            (true, true) => beat / 4,
+            (true, false) => beat,
+            (false, _) => beat * IDLE_BEATS,
+        };
         now.saturating_sub(bench.surveyed_at) >= gap.max(bench.survey_took * SURVEY_SHARE)
     }
 

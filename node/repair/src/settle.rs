@@ -14,7 +14,10 @@ use pacsvault_model::{
     layout::{NodeState, VolumeState},
     shard::ShardId,
 };
-use pacsvault_ports::peer::{PeerExt, ShardProof, VerifyShards};
+use pacsvault_ports::{
+    env::tick,
+    peer::{PeerExt, ShardProof, VerifyShards},
+};
 
 use crate::{Healer, leader::target_of};
 
@@ -34,7 +37,7 @@ impl Healer {
         let mut seen: BTreeMap<InstanceId, Duration> = BTreeMap::new();
         let mut leads_since = None;
         loop {
-            env.sleep(LOOK_EVERY).await;
+            tick(env.as_ref(), LOOK_EVERY).await;
             let (staged, now) = (replica.staged(), env.now().0);
             let instances = staged.values().map(|staged| staged.record.seal.instance);
             seen = instances.map(|instance| (instance, seen.get(&instance).copied().unwrap_or(now))).collect();

@@ -23,7 +23,7 @@ use pacsvault_model::{
 };
 use pacsvault_ports::{
     BoxFuture,
-    env::SharedEnv,
+    env::{SharedEnv, tick},
     peer::{Class, Fault},
 };
 use pacsvault_volume::Volume;
@@ -145,7 +145,7 @@ impl Upkeep {
     async fn keep_measured(self: Arc<Self>, id: VolumeId) {
         let Some(kept) = self.kept.get(&id) else { return };
         loop {
-            self.env.sleep(MEASURE_EVERY).await;
+            tick(self.env.as_ref(), MEASURE_EVERY).await;
             if let Err(error) = kept.volume.look_for_room().await {
                 tracing::debug!(volume = %id, %error, "the room of this volume cannot be told");
             }

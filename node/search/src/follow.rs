@@ -23,7 +23,10 @@ use pacsvault_model::{
     documents::{correction_of, is_correction},
     ids::{Digest, LogIndex, Tenant, Uid, WallMillis},
 };
-use pacsvault_ports::{env::blocking, peer::Freshness};
+use pacsvault_ports::{
+    env::{blocking, tick},
+    peer::Freshness,
+};
 use tokio::sync::oneshot;
 
 use crate::{
@@ -76,7 +79,7 @@ impl SearchDatabase {
     ) -> Result<(), String> {
         self.forget_past();
         let Ok(keyring) = self.keys.to_read() else {
-            self.env.sleep(LOOK_EVERY).await;
+            tick(self.env.as_ref(), LOOK_EVERY).await;
             return Ok(());
         };
         let newest = keyring.present(self.env.wall());
@@ -94,7 +97,7 @@ impl SearchDatabase {
         }
         let Some(following) = following else { return Ok(()) };
         let asked = std::pin::pin!(self.asked.notified());
-        select(asked, self.env.sleep(GATHER)).await;
+        select(asked, tick(self.env.as_ref(), GATHER)).await;
         if replica.status().applied <= following.applied {
             return Ok(());
         }

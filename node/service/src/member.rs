@@ -29,7 +29,7 @@ use pacsvault_model::{
     wire::Proposal,
 };
 use pacsvault_ports::{
-    env::SharedEnv,
+    env::{SharedEnv, tick},
     peer::{Class, Fault, Freshness, GetStatus, Joined, PeerExt, Principal, Target},
 };
 
@@ -113,7 +113,7 @@ fn expected_topology() -> Topology {
 async fn stay_known(env: SharedEnv, node: Weak<Node>) {
     let mut tried = None;
     loop {
-        env.sleep(KNOWN_EVERY).await;
+        tick(env.as_ref(), KNOWN_EVERY).await;
         let Some(node) = node.upgrade() else { return };
         if node.hears_nobody() {
             // Who is found so is heard soon after.
