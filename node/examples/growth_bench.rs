@@ -133,8 +133,11 @@ fn main() -> Result<(), Box<dyn Error>> {
     for size in sizes.take_while(|size| *size <= largest) {
         let mut catalog = Catalog::open(dir, PER_STUDY)?;
         let stored = stored(&catalog)?;
-        if stored >= 2 * size + SAMPLES {
+        if stored > size + size / 100 + SAMPLES {
             continue;
+        }
+        if catalog.machine.derived_stale() {
+            make_tables_again(&mut catalog)?;
         }
         catalog.store(stored..size)?;
         catalog.view.0.flush()?;

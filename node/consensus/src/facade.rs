@@ -128,7 +128,6 @@ pub async fn start<R: AsyncRuntime>(
     let (entry_bytes_max, linger) = (options.entry_bytes_max, options.linger);
     let batcher = Batcher { raft: raft.clone(), net: net.clone(), queue, entry_bytes_max, linger };
     env.spawn(Box::pin(batcher.run()));
-    env.spawn(Box::pin(ticks::run(raft.clone(), net.clone(), options.election_max)));
     let server = Arc::new(Server::new(raft.clone(), net.clone()));
     let inner = Arc::new(Inner {
         options,
@@ -141,6 +140,7 @@ pub async fn start<R: AsyncRuntime>(
         stopped: AtomicBool::new(false),
         looked: Mutex::default(),
     });
+    env.spawn(Box::pin(ticks::run(Arc::downgrade(&inner))));
     if inner.options.autopilot {
         env.spawn(Box::pin(autopilot::run(Arc::downgrade(&inner))));
     }
@@ -367,6 +367,7 @@ impl<R: AsyncRuntime> Inner<R> {
             woken.and_then(Result::ok).ok_or_else(|| self.running().err().unwrap_or_else(behind))?;
         }
         self.running()?;
+        self.state.readable()?;
         Ok(self.state.published().applied)
     }
 

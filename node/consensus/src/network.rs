@@ -99,6 +99,8 @@ pub(crate) struct Net {
     began: MonoTime,
     /// When a leader was last heard.
     leader_heard: Mutex<Option<MonoTime>>,
+    /// The same, unless that leader has given its lease up since.
+    lease_began: Mutex<Option<MonoTime>>,
     followers: Mutex<Followers>,
 }
 
@@ -145,6 +147,7 @@ impl Net {
             greeted_all: AtomicBool::new(false),
             moved: Mutex::default(),
             leader_heard: Mutex::default(),
+            lease_began: Mutex::default(),
             followers: Mutex::default(),
         }
     }
@@ -187,7 +190,20 @@ impl Net {
 
     /// A leader was heard just now.
     pub(crate) fn heard_leader(&self) {
-        *guard(&self.leader_heard) = Some(self.env.now());
+        let now = Some(self.env.now());
+        *guard(&self.leader_heard) = now;
+        *guard(&self.lease_began) = now;
+    }
+
+    /// The leader hands over: an election may be due at any time.
+    pub(crate) fn end_lease(&self) {
+        *guard(&self.lease_began) = None;
+    }
+
+    /// Acts on the age of the leader's lease, which does not end meanwhile.
+    pub(crate) fn with_lease_age(&self, act: impl FnOnce(Option<Duration>)) {
+        let began = guard(&self.lease_began);
+        act(began.map(|then| self.env.now().0.saturating_sub(then.0)));
     }
 
     /// For how long no leader was heard; `None` when none ever was.

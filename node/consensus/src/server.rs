@@ -89,6 +89,8 @@ impl<R: AsyncRuntime> Server<R> {
             Ask::Transfer(transfer) => {
                 let request = transfer.request::<R>().map_err(unreadable)?;
                 let response = self.raft.handle_transfer_leader(request).await.map_err(stopped)?;
+                self.net.end_lease();
+                self.raft.runtime_config().tick(true);
                 Answered::Transferred(Transferred::new(&response))
             }
             Ask::Offer(offer) => Answered::Offered(self.clone().offered(offer)?),

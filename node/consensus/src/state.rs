@@ -6,7 +6,7 @@
 //! - `durable <= applied`; the log is purged only up to what [`Durable::ensure_durable`] made durable.
 //! - What is published (layout, policy, digest, index) is of one applied position, and never goes back.
 //! - Derived sums fit the records before anything of them is published: made again when the state is opened or a snapshot
-//!   taken over, if need be.
+//!   taken over, if need be. Meanwhile every read of the state fails.
 //! - A store that failed is not changed again: the failure is kept where it happens, before anybody else's turn.
 //! - An entry that the catalog cannot apply stops the replica: nothing of it is written, the reason is kept, and
 //!   [`State::running`] lets nothing more of it be served.
@@ -28,7 +28,11 @@ use openraft::{
     storage::{EntryResponder, RaftStateMachine},
 };
 use pacsvault_model::{
-    catalog::{Outcome, View, staged::Staged},
+    catalog::{
+        Outcome, View, ViewError,
+        staged::Staged,
+        view::{Row, Rows},
+    },
     ids::{Digest, LogIndex, Term, WallMillis},
     layout::Layout,
     policy::Policy,
@@ -57,6 +61,7 @@ const APPLY_ENTRIES_MAX: usize = 128;
 const APPLY_BYTES_MAX: usize = 2 << 20;
 /// While derived tables are made again, the log says so after so many rows: some seconds.
 const TOLD_ROWS: usize = 2_000_000;
+const REMAKING: &str = "this replica makes the catalog's sums and indexes again";
 /// Bytes copied at once when a checkpoint is installed from the same process.
 const COPY_BYTES: usize = 1 << 20;
 
@@ -102,10 +107,40 @@ struct Waiters {
     came: bool,
 }
 
+/// The store as others read it.
+struct Readable {
+    store: KvView,
+    /// Counts when derived tables begin to be made again, and when they are made: odd in between.
+    remakes: AtomicU64,
+}
+
+impl Readable {
+    fn whole<T>(&self, read: impl FnOnce(&KvView) -> Result<T, ViewError>) -> Result<T, ViewError> {
+        let before = self.remakes.load(Ordering::SeqCst);
+        let found = read(&self.store)?;
+        let is_whole = before.is_multiple_of(2) && before == self.remakes.load(Ordering::SeqCst);
+        is_whole.then_some(found).ok_or_else(|| ViewError { step: "reading", message: REMAKING.to_owned() })
+    }
+}
+
+impl View for Readable {
+    fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, ViewError> {
+        self.whole(|store| store.get(key))
+    }
+
+    fn scan(&self, from: &[u8], to: &[u8], limit: usize) -> Result<Rows, ViewError> {
+        self.whole(|store| store.scan(from, to, limit))
+    }
+
+    fn last(&self, from: &[u8], to: &[u8]) -> Result<Option<Row>, ViewError> {
+        self.whole(|store| store.last(from, to))
+    }
+}
+
 /// The state of one replica.
 pub struct State {
     kv: Arc<dyn Kv>,
-    view: Arc<dyn View>,
+    view: Arc<Readable>,
     env: SharedEnv,
     /// Held while a batch is applied and while a checkpoint is taken, so that the checkpoint is of one position.
     gate: Mutex<Gate>,
@@ -130,7 +165,8 @@ fn stopping() -> io::Error {
 }
 
 /// What `kv` holds, with derived sums that fit. Blocks: for as long as reading every record takes, if they do not.
-fn load(kv: &Arc<dyn Kv>, env: &SharedEnv) -> Result<Gate, Error> {
+fn load(view: &Readable, env: &SharedEnv) -> Result<Gate, Error> {
+    let kv = &view.store.0;
     let corrupt = |record: &str, why: String| Error::Corrupt { record: record.to_owned(), why };
     let applied = match kv.get(APPLIED)? {
         Some(value) => {
@@ -150,14 +186,16 @@ fn load(kv: &Arc<dyn Kv>, env: &SharedEnv) -> Result<Gate, Error> {
     while let Some(batch) = catalog.rebuild_derived().map_err(|why| corrupt("catalog", chain(&why)))? {
         let before = rows;
         rows += batch.changes.len();
+        view.remakes.fetch_or(1, Ordering::SeqCst);
         if before == 0 || before / TOLD_ROWS < rows / TOLD_ROWS {
-            tracing::info!(rows, "making the catalog's sums and indexes again; this replica waits for that");
+            tracing::info!(rows, "{REMAKING}");
         }
         // CRASH(consensus.9): batches last in order, and only the last one sets the marks. Without it the next start begins anew.
         crash::point("consensus.9");
         kv.write(batch, Durability::Buffered)?;
     }
     if rows > 0 {
+        view.remakes.fetch_add(1, Ordering::SeqCst);
         let took_ms = env.now().0.saturating_sub(began.0).as_millis();
         tracing::info!(took_ms, "made the catalog's sums again from its records");
     }
@@ -187,12 +225,13 @@ impl Gate {
 impl State {
     /// Opens the state in `kv`. Blocks.
     pub fn open(kv: Arc<dyn Kv>, env: SharedEnv) -> Result<Arc<Self>, Error> {
-        let gate = load(&kv, &env)?;
+        let view = Arc::new(Readable { store: KvView(kv.clone()), remakes: AtomicU64::new(0) });
+        let gate = load(&view, &env)?;
         let published = gate.published();
         // What a fresh process reads is what the store recovered, which is durable.
         let durable = AtomicU64::new(published.applied.0);
         Ok(Arc::new(Self {
-            view: Arc::new(KvView(kv.clone())),
+            view,
             kv,
             env,
             gate: Mutex::new(gate),
@@ -206,6 +245,13 @@ impl State {
     /// The state, for reads.
     pub(crate) fn view(&self) -> Arc<dyn View> {
         self.view.clone()
+    }
+
+    /// Refuses while reads would fail, so that the caller asks another replica.
+    pub(crate) fn readable(&self) -> Result<(), Fault> {
+        self.view
+            .whole(|_| Ok(()))
+            .map_err(|_| Fault::new(Class::Retry, "PV-REPLICA-BEHIND", format!("{REMAKING}; ask another node")))
     }
 
     pub(crate) fn published(&self) -> Published {
@@ -373,7 +419,7 @@ impl State {
             }
             SnapshotData::Latest(source) => self.copy(meta, &source)?,
         }
-        *gate = load(&self.kv, &self.env)?;
+        *gate = load(&self.view, &self.env)?;
         if gate.applied != meta.last_log_id {
             let why = format!("it covers {:?} instead of {:?}", gate.applied, meta.last_log_id);
             return Err(Error::Corrupt { record: "installed snapshot".into(), why });
@@ -541,5 +587,27 @@ mod tests {
         assert!(state.flush().is_err() && state.checkpoint().is_err() && state.begin_install("x").is_err());
         assert_eq!(again.load(Ordering::SeqCst), 0, "the store was changed again");
         assert!(state.running().is_err() && state.published().applied == LogIndex(1));
+    }
+
+    #[tokio::test]
+    async fn tables_of_a_snapshot_are_not_read_while_they_are_half_made() {
+        let open = |media: &SimKvMedia| State::open(media.open(), TokioEnv::current()).expect("an empty store opens");
+        let source = open(&SimKvMedia::new());
+        let data = pacsvault_model::wire::Entry { time: WallMillis(1), proposals: Vec::new() }.encode();
+        let payload = EntryPayload::Normal(crate::types::Data(data.into()));
+        source.apply_batch(&[Entry { log_id: log_id(1, 1), payload }]).expect("a sound store");
+        // As of a release that has other tables: without their marks.
+        let mut batch = pacsvault_ports::kv::Batch::default();
+        source.kv.scan(&[0x28], &[0x29], 99).expect("readable").into_iter().for_each(|(mark, _)| batch.delete(mark));
+        source.kv.write(batch, Durability::Buffered).expect("written");
+
+        let state = open(&SimKvMedia::new());
+        let meta = guard(&source.gate).meta();
+        let across = state.view.whole(|_| {
+            state.install(&meta, SnapshotData::Latest(source)).expect("installed");
+            Ok(())
+        });
+        assert!(across.is_err(), "a read that has met the pieces");
+        assert!(state.readable().is_ok() && state.view().get(APPLIED).is_ok_and(|found| found.is_some()));
     }
 }

@@ -4,7 +4,8 @@
 //! - They are outside the state digest. A mark, written with every entry, says up to which entry each is right, and by which version of
 //!   the code it was made; a table whose mark says otherwise is made again from the records before the next entry is applied.
 //! - A table whose rows contradict what changes them is wrong: it is made again at once, and that is counted
-//!   ([`Machine::derived_remade`]), instead of stopping where every replica would stop.
+//!   ([`Machine::derived_remade`]), instead of stopping where every replica would stop. That happens within one entry, so all rows are in
+//!   memory at once; only the shell can write them piece by piece ([`Machine::rebuild_derived`]).
 //! - Tables are made again piece by piece. The first piece takes the marks away and the last one sets them, so a part is never trusted.
 //!
 //! To add a table, implement [`Derived`] and name it in [`Tables::default`].
