@@ -131,17 +131,19 @@ fn rot_on_as_many_nodes_as_there_is_parity_is_found_and_repaired() -> anyhow::Re
         for victim in &victims {
             scene.bed.ask(victim, Request::ScrubNow(None), Duration::from_secs(10))?;
         }
-        let mut found = 0;
         for victim in &victims {
             scene.bed.until(HEALED_WITHIN, "a volume to be verified whole", || {
                 let status = scene.bed.status_of(victim)?;
                 let volume = status.volumes.first().context("a volume")?;
                 ensure!(!volume.scrub.hurried && volume.scrub.verified >= volume.shards, "{:?}", volume.scrub);
-                found += volume.scrub.damaged;
                 Ok(true)
             })?;
         }
-        ensure!(found > 0, "60 places rotted and nothing was found");
+        // Damage is counted once the log was told, and a node that has just started may have to catch up for that.
+        scene.bed.until(HEALED_WITHIN, "any of 60 rotten places to be found", || {
+            let statuses = victims.iter().map(|victim| scene.bed.status_of(victim)).collect::<Result<Vec<_>, _>>()?;
+            Ok(statuses.iter().flat_map(|status| &status.volumes).any(|volume| volume.scrub.damaged > 0))
+        })?;
         proven(scene)
     })
 }
