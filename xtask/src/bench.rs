@@ -52,7 +52,7 @@ enum Part {
     Search,
     /// A catalog of a million instances, and of ten times as many, again and again.
     Growth {
-        /// Where it ends. Ten million take some minutes, and 6 GB of disk.
+        /// Where it ends. Ten million take some minutes and 6 GB of disk, a hundred million hours and 35 GB.
         #[arg(long, default_value_t = 10_000_000)]
         instances: u64,
     },
