@@ -251,10 +251,12 @@ impl Cluster {
         latencies.push(took);
     }
 
-    /// When to stop waiting for `node` alone: twice its p95, between 10 ms and [`Options::hedge_after`].
+    /// When to stop waiting for `node` alone: twice its p95, between 10 ms and [`Options::hedge_after`]. Work in the background waits
+    /// the longest: its latencies scatter with its own load, and each hedge adds to that.
     pub fn hedge_delay(&self, node: NodeId) -> Duration {
         let known = self.known();
-        let Some(latencies) = known.latencies.get(&node).filter(|held| held.len() >= 16) else {
+        let Some(latencies) = known.latencies.get(&node).filter(|held| held.len() >= 16 && !self.options.background)
+        else {
             return self.options.hedge_after;
         };
         let mut sorted = latencies.clone();

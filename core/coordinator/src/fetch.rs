@@ -1,7 +1,7 @@
 //! One stripe on its way to a reader: which shards to ask for, in which order, what to do when one is slow or bad.
 //!
 //! **Invariants.** The header of every shard leads to the root in the catalog. With [`Proof::Digest`] its bytes do, too. With
-//! [`Proof::Frames`] **they are not proven here**: nothing of them may be used before it was decrypted. `k` shards (or the data shards
+//! [`Proof::Caller`] **they are not proven here**: nothing of them may be used before the caller has. `k` shards (or the data shards
 //! wanted) end the fetch. It fails only when neither the present holders of `k` shards nor, asked last, those before the last move
 //! gave them. Calls that were not waited for run on until they end, so that slow and silent nodes are known the next time; each holds
 //! the fetch's working memory.
@@ -40,8 +40,8 @@ use crate::{
 pub enum Proof {
     /// Its digest, which also tells whom to read around. All of the shard is fetched for that.
     Digest,
-    /// The caller decrypts it, and the tags of the frames prove the same.
-    Frames,
+    /// What the caller makes of it: frames whose tags fit, or other shards that lead to the root.
+    Caller,
 }
 
 /// What is wanted of one stripe.
@@ -95,7 +95,7 @@ impl Span {
     /// For `range`, which is not empty, of a stripe whose shards have `shard_bytes`.
     pub fn of(range: &Range<u64>, shard_bytes: u64, proof: Proof) -> Self {
         let (first, last) = (range.start / shard_bytes, (range.end - 1) / shard_bytes);
-        let columns = if first == last && proof == Proof::Frames {
+        let columns = if first == last && proof == Proof::Caller {
             aligned(range.start - first * shard_bytes..range.end - first * shard_bytes, shard_bytes)
         } else {
             0..shard_bytes
@@ -411,7 +411,7 @@ impl Question {
         }
         let whole = offset_bytes == 0 && data.len() as u64 == shard_bytes;
         let proven = if whole {
-            self.proof == Proof::Frames || Digest::of(&data) == header.digest
+            self.proof == Proof::Caller || Digest::of(&data) == header.digest
         } else {
             let first_chunk = to_usize(offset_bytes) / CHUNK_BYTES;
             checksum::verify_chunks(&data, first_chunk, &header.chunk_crcs).is_ok()

@@ -121,7 +121,7 @@ impl Download {
             sealed,
             renewals: 0,
             freshness: Freshness::Linearizable,
-            proof: if opener.is_some() { Proof::Frames } else { Proof::Digest },
+            proof: if opener.is_some() { Proof::Caller } else { Proof::Digest },
             opener,
             position: range.start,
             range,
@@ -157,7 +157,7 @@ impl Download {
                     return Some(Ok(piece));
                 }
                 Ok(None) => {}
-                Err(_) if self.proof == Proof::Frames => {
+                Err(_) if self.proof == Proof::Caller => {
                     (self.proof, self.present) = (Proof::Digest, None);
                     self.restart();
                 }
@@ -447,7 +447,7 @@ mod tests {
     #[test]
     fn a_range_over_several_shards_costs_all_of_them() {
         let bytes = |range: Range<u64>| {
-            let span = Span::of(&range, 4 << 20, Proof::Frames);
+            let span = Span::of(&range, 4 << 20, Proof::Caller);
             Part { stripe: StripeIndex(0), range, span }.bytes()
         };
         assert_eq!(bytes(0..16 << 20), 16 << 20);

@@ -1,8 +1,7 @@
-//! Whole shards for those who rebuild, move or re-encode: proven, but not decoded.
+//! Whole shards for those who rebuild or move them.
 //!
-//! **Invariants.** Every shard returned lies under the `shard_root` in the record given. Its bytes hold memory of this
-//! coordinator until the last reference to them is dropped. The record is believed as it is: who holds it looks it up
-//! again.
+//! **Invariants.** Every header returned leads to the `shard_root` in the record given. Bytes hold memory of this coordinator until the
+//! last reference to them is dropped. The record is believed as it is: who holds it looks it up again.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -44,13 +43,15 @@ fn check_stripe(sealed: &SealedInstance, stripe: StripeIndex) -> Result<(), Faul
 }
 
 impl Coordinator {
-    /// Any `k` whole shards of a stripe with their headers, except those in `exclude`: own site first, slow ones hedged, bad ones replaced.
+    /// Any `k` whole shards of a stripe with their headers, except those in `exclude`: own site first, slow ones hedged, missing ones replaced.
+    ///
+    /// **Their bytes are not hashed.** Prove what is computed from them, and ask [`Coordinator::read_shard`] for each if that fails.
     ///
     /// Waits for memory, so only for callers that hold no other bytes of this coordinator's reads.
     ///
     /// # Errors
     /// `Retry`: fewer than `k` can be read now where the record says that they are.
-    pub async fn read_shards(
+    pub async fn read_unproven_shards(
         &self,
         sealed: &SealedInstance,
         stripe: StripeIndex,
@@ -64,7 +65,7 @@ impl Coordinator {
         let (content, work) = hold.split_at(shard_bytes * data);
         let (content, work) = (Arc::new(content), Arc::new(work));
         let (data, columns) = ((0..code.data_u8()).collect(), 0..shard_bytes);
-        let goal = Goal { sealed, stripe, data, columns, proof: Proof::Digest, exclude, work };
+        let goal = Goal { sealed, stripe, data, columns, proof: Proof::Caller, exclude, work };
         let layout = self.cluster.layout().await?;
         let parts = gather(&self.cluster, &layout, &goal).await.map_err(|unread| unread.fault)?;
         Ok(parts.into_iter().map(|part| (part.header, held(part.data, &content))).collect())

@@ -183,15 +183,15 @@ async fn any_k_whole_shards_are_read_near_ones_first_without_those_excluded() {
         BTreeSet::from_iter(shards.iter().map(|(header, _)| header.id.shard))
     };
     let own: BTreeSet<_> = all.iter().filter(|shard| near(shard)).copied().collect();
-    let read = coordinator.read_shards(&sealed, StripeIndex(0), &BTreeSet::new()).await.expect("reads");
+    let read = coordinator.read_unproven_shards(&sealed, StripeIndex(0), &BTreeSet::new()).await.expect("reads");
     assert!(read.iter().all(|(_, data)| data.len() == 150_040));
     assert_eq!(names(read), own, "two are near");
-    let read = coordinator.read_shards(&sealed, StripeIndex(0), &own).await.expect("reads");
+    let read = coordinator.read_unproven_shards(&sealed, StripeIndex(0), &own).await.expect("reads");
     assert!(names(read).is_disjoint(&own));
     let most: BTreeSet<_> = all.iter().skip(1).copied().collect();
-    let few = coordinator.read_shards(&sealed, StripeIndex(0), &most).await.expect_err("one is left");
+    let few = coordinator.read_unproven_shards(&sealed, StripeIndex(0), &most).await.expect_err("one is left");
     assert_eq!((few.class, few.code), (Class::Retry, "PV-UNREADABLE"), "{few}");
-    assert_eq!(coordinator.read_shards(&sealed, StripeIndex(1), &own).await.expect_err("no").code, "PV-BUG");
+    assert_eq!(coordinator.read_unproven_shards(&sealed, StripeIndex(1), &own).await.expect_err("no").code, "PV-BUG");
 }
 
 #[tokio::test]
@@ -227,10 +227,12 @@ async fn whole_shards_hold_memory_until_they_are_dropped() {
     let world = World::new(4, 2);
     let coordinator = Arc::new(world.coordinator(|options| options.stripe_memory_bytes = 4 << 20));
     let sealed = put(&coordinator, 1, &content(1 << 20)).await.sealed;
-    let first = coordinator.read_shards(&sealed, StripeIndex(0), &BTreeSet::new()).await.expect("fits");
+    let first = coordinator.read_unproven_shards(&sealed, StripeIndex(0), &BTreeSet::new()).await.expect("fits");
     let waiting = tokio::spawn({
         let (coordinator, sealed) = (coordinator.clone(), sealed.clone());
-        async move { coordinator.read_shards(&sealed, StripeIndex(0), &BTreeSet::new()).await.map(|read| read.len()) }
+        async move {
+            coordinator.read_unproven_shards(&sealed, StripeIndex(0), &BTreeSet::new()).await.map(|read| read.len())
+        }
     });
     tokio::time::sleep(std::time::Duration::from_millis(50)).await;
     assert!(!waiting.is_finished(), "2 MiB for reads hold one and a half stripes only once");

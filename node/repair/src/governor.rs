@@ -8,9 +8,13 @@
 //!
 //! **Invariants.** Time is an argument and never goes back. What an operator configured is never exceeded over a second or
 //! longer. Below it, urgent work gets at least [`FLOOR_URGENT`] and other work, when none is urgent, at least [`FLOOR`],
-//! whatever clients feel: repair always ends. Whoever asks is let through in order of asking, within its urgency.
+//! whatever clients feel: repair always ends. Whoever asks is let through in order of asking, within its urgency. Nobody waits for the bytes
+//! of one who has left.
 
-use std::{collections::VecDeque, time::Duration};
+use std::{
+    collections::{BTreeMap, VecDeque},
+    time::Duration,
+};
 
 use pacsvault_model::health::Tier;
 
@@ -61,16 +65,28 @@ impl Urgency {
 #[derive(Debug, Clone, Copy)]
 pub struct Ticket {
     urgency: Urgency,
-    /// May go on once so many bytes of its urgency were granted.
-    start: u64,
+    number: u64,
 }
 
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Default)]
 struct Lane {
-    /// Bytes asked for.
-    asked: u64,
-    /// Bytes granted, at most those asked for.
-    granted: u64,
+    /// Bytes that were let through ahead of the rate. The next one waits for them.
+    owed: u64,
+    /// Bytes of each ticket that waits, by its number.
+    waiting: BTreeMap<u64, u64>,
+}
+
+impl Lane {
+    /// Lets through whom `budget` reaches; answers what is left of it.
+    fn grant(&mut self, mut budget: u64) -> u64 {
+        while self.owed <= budget {
+            budget -= std::mem::take(&mut self.owed);
+            let Some((_, bytes)) = self.waiting.pop_first() else { return budget };
+            self.owed = bytes;
+        }
+        self.owed -= budget;
+        0
+    }
 }
 
 /// See the documentation of this module.
@@ -92,6 +108,7 @@ pub struct Governor {
     /// When repair asked last.
     asked: Option<Duration>,
     asked_urgent: Option<Duration>,
+    tickets: u64,
     urgent: Lane,
     patient: Lane,
     refilled: Duration,
@@ -112,6 +129,7 @@ impl Governor {
             cut: now,
             asked: None,
             asked_urgent: None,
+            tickets: 0,
             urgent: Lane::default(),
             patient: Lane::default(),
             refilled: now,
@@ -128,35 +146,48 @@ impl Governor {
         self.judge(now);
     }
 
-    /// Asks to read or write `bytes`; then [`Governor::wait`] until it says nothing more.
+    /// Asks to read or write `bytes`; then [`Governor::wait`] until it says nothing more, or [`Governor::leave`].
     pub fn ask(&mut self, now: Duration, urgency: Urgency, bytes: u64) -> Ticket {
         self.judge(now);
         self.refill(now);
         self.asked = Some(now);
-        let lane = match urgency {
-            Urgency::Urgent => {
-                self.asked_urgent = Some(now);
-                &mut self.urgent
-            }
+        if urgency == Urgency::Urgent {
+            self.asked_urgent = Some(now);
+        }
+        self.tickets += 1;
+        let number = self.tickets;
+        self.lane(urgency).waiting.insert(number, bytes);
+        Ticket { urgency, number }
+    }
+
+    /// Counts `bytes` that are moved without waiting. Those who wait do so for longer.
+    pub fn charge(&mut self, now: Duration, urgency: Urgency, bytes: u64) {
+        self.refill(now);
+        let lane = self.lane(urgency);
+        lane.owed = lane.owed.saturating_add(bytes);
+    }
+
+    /// Takes a ticket out of the queue, if it still waits.
+    pub fn leave(&mut self, ticket: Ticket) {
+        self.lane(ticket.urgency).waiting.remove(&ticket.number);
+    }
+
+    fn lane(&mut self, urgency: Urgency) -> &mut Lane {
+        match urgency {
+            Urgency::Urgent => &mut self.urgent,
             Urgency::Patient => &mut self.patient,
-        };
-        let start = lane.asked;
-        lane.asked = lane.asked.saturating_add(bytes);
-        Ticket { urgency, start }
+        }
     }
 
     /// How long to sleep before asking again; `None`: go on.
     pub fn wait(&mut self, now: Duration, ticket: Ticket) -> Option<Duration> {
         self.judge(now);
         self.refill(now);
-        let lane = match ticket.urgency {
-            Urgency::Urgent => self.urgent,
-            Urgency::Patient => self.patient,
-        };
-        let left = ticket.start.saturating_sub(lane.granted);
-        if left == 0 {
+        let lane = self.lane(ticket.urgency);
+        if !lane.waiting.contains_key(&ticket.number) {
             return None;
         }
+        let left = lane.waiting.range(..ticket.number).fold(lane.owed, |sum, (_, bytes)| sum.saturating_add(*bytes));
         // Who waits has not given up: latencies are not the clients' own meanwhile.
         self.asked = Some(now);
         self.is_short = true;
@@ -175,8 +206,7 @@ impl Governor {
         if self.baseline.is_none() || self.lately(now, Duration::ZERO).count() < SAMPLES_MIN {
             return ceiling;
         }
-        let urgent = self.urgent.asked > self.urgent.granted
-            || self.asked_urgent.is_some_and(|at| now.saturating_sub(at) < URGENT_FOR);
+        let urgent = self.urgent.owed > 0 || self.asked_urgent.is_some_and(|at| now.saturating_sub(at) < URGENT_FOR);
         let floor = if urgent { FLOOR_URGENT } else { FLOOR };
         let shared = self.allowed.max(floor);
         Some(ceiling.map_or(shared, |ceiling| ceiling.min(shared)))
@@ -226,18 +256,11 @@ impl Governor {
         let passed = now.saturating_sub(self.refilled);
         self.refilled = self.refilled.max(now);
         let Some(rate) = self.rate(now) else {
-            self.urgent.granted = self.urgent.asked;
-            self.patient.granted = self.patient.asked;
-            self.spare = 0;
+            (self.urgent, self.patient, self.spare) = (Lane::default(), Lane::default(), 0);
             return;
         };
         let fresh = u64::try_from(u128::from(rate) * passed.as_micros() / 1_000_000).unwrap_or(u64::MAX);
-        let mut budget = self.spare.saturating_add(fresh);
-        for lane in [&mut self.urgent, &mut self.patient] {
-            let given = budget.min(lane.asked - lane.granted);
-            lane.granted += given;
-            budget -= given;
-        }
+        let budget = self.patient.grant(self.urgent.grant(self.spare.saturating_add(fresh)));
         // A tenth of a second may be saved up.
         self.spare = budget.min(rate / 10);
     }
@@ -343,6 +366,14 @@ mod tests {
         }
         let mean = rates.iter().sum::<u64>() / rates.len() as u64;
         assert!((20 * MIB..50 * MIB).contains(&mean), "{} MiB/s", mean / MIB);
+    }
+
+    #[test]
+    fn what_was_written_without_waiting_holds_back_those_who_wait() {
+        let mut governor = Governor::new(MIB, Duration::ZERO);
+        let tickets = [(); 2].map(|()| governor.ask(ms(0), Urgency::Patient, MIB));
+        governor.charge(ms(0), Urgency::Patient, MIB);
+        assert!(governor.wait(ms(1_900), tickets[1]).is_some() && governor.wait(ms(2_000), tickets[1]).is_none());
     }
 
     #[test]

@@ -33,7 +33,8 @@ use crate::{
 };
 
 /// A task may have to wait for room, for the budget and for slow volumes; one whose worker dies is given up by layout.
-const TASK_DEADLINE: Duration = Duration::from_secs(600);
+/// No call of the transport lasts longer.
+const TASK_DEADLINE: Duration = Duration::from_secs(120);
 /// A survey is repeated at the earliest after so many times the time that it and looking for work in vain took: planning takes a
 /// tenth of one core at most.
 const SURVEY_SHARE: u32 = 10;
@@ -281,7 +282,7 @@ impl Healer {
         loop {
             let id = self.flights.fetch_add(1, Ordering::Relaxed);
             let next = self.leader(|leader| leader.queue.next(id, now, layout)).flatten();
-            let Some(Flight { worker, task }) = next else { return };
+            let Some(Flight { worker, task, .. }) = next else { return };
             let (Some(target), worker) = (target_of(layout, worker), layout.name_of(worker)) else { continue };
             tracing::debug!(instance = %task.instance, stripe = %task.stripe, tier = %task.tier, worker, "hands out a task");
             let healer = self.clone();

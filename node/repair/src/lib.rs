@@ -37,6 +37,7 @@ mod telemetry;
 mod tier;
 pub mod upkeep;
 mod wanted;
+mod window;
 pub mod worker;
 
 use std::{

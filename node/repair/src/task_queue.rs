@@ -1,8 +1,8 @@
 //! The leader's queue: what is ready to be done, what is being done, what failed and when to try it again.
 //!
-//! **Invariants.** Time is an argument. A stripe is ready or being worked on at most once. No worker has more than the
-//! configured number of tasks and one more that is urgent, all together no more than [`FLIGHTS_MAX`] and some urgent ones. The most urgent task whose worker is free goes
-//! first, so a slow worker or a stripe that fails holds up nobody else. Everything here may be forgotten: it is derived again.
+//! **Invariants.** Time is an argument. A stripe is ready or being worked on at most once. A worker gets tasks while its window
+//! has room (`window.rs`), and a little more that is urgent. All together have no more than [`FLIGHTS_MAX`] and some urgent ones. The most urgent
+//! task whose worker is free goes first, so a slow worker or a stripe that fails holds up nobody else. Everything here may be forgotten: it is derived again.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -16,9 +16,11 @@ use pacsvault_model::{
 };
 use pacsvault_ports::peer::{Class, Fault};
 
+use crate::window::{WEIGHT_MAX, Window, weight};
+
 /// Code of what went wrong with a stripe, as opposed to its worker or the way there.
 pub const REPAIR_FAULT: &str = "PV-REPAIR";
-/// Tasks at work at once in the whole cluster: 512 × 24 MiB in memory of at least 64 workers.
+/// Tasks at work at once in the whole cluster. Each is a call that the leader keeps open.
 pub const FLIGHTS_MAX: usize = 512;
 /// So many more may be urgent ones.
 const URGENT_FLIGHTS_MAX: usize = FLIGHTS_MAX / 8;
@@ -90,6 +92,8 @@ pub struct Flight {
     pub worker: NodeId,
     /// What.
     pub task: Task,
+    /// Since when.
+    pub began: Duration,
 }
 
 /// What a finished task asks for.
@@ -156,7 +160,8 @@ impl Progress {
 /// See the documentation of this module.
 #[derive(Debug)]
 pub struct TaskQueue {
-    per_worker: usize,
+    first_window: Window,
+    windows: BTreeMap<NodeId, Window>,
     ready: Vec<Task>,
     flights: BTreeMap<u64, Flight>,
     troubled: BTreeMap<Stripe, Trouble>,
@@ -166,10 +171,11 @@ pub struct TaskQueue {
 }
 
 impl TaskQueue {
-    /// With so many tasks per worker.
+    /// With at most so many large tasks per worker.
     pub fn new(per_worker: usize) -> Self {
         Self {
-            per_worker: per_worker.max(1),
+            first_window: Window::new(per_worker),
+            windows: BTreeMap::new(),
             ready: Vec::new(),
             flights: BTreeMap::new(),
             troubled: BTreeMap::new(),
@@ -262,33 +268,43 @@ impl TaskQueue {
     /// The next task, begun as flight `id`: the most urgent one with a free worker, the freest of those it writes to.
     pub fn next(&mut self, id: u64, now: Duration, layout: &Layout) -> Option<Flight> {
         self.benched.retain(|_, until| *until > now);
-        let mut load: BTreeMap<NodeId, usize> = BTreeMap::new();
-        for flight in self.flights.values() {
-            *load.entry(flight.worker).or_default() += 1;
-        }
+        let load = self.loads();
         let free = |task: &Task| {
             let nodes = task.moves.iter().filter_map(|(_, volume)| layout.node_of(*volume));
             let able = nodes.filter(|node| node.state == NodeState::Up && !self.benched.contains_key(&node.id));
             let loads = able.map(|node| (load.get(&node.id).copied().unwrap_or(0), node.id));
-            // One place of each worker is kept for what is urgent, so that it never waits for slow work that is not.
-            let urgent = rank_of(task) == Rank::Urgent;
-            let (places, all) = if urgent { (1, URGENT_FLIGHTS_MAX) } else { (0, 0) };
+            // Some room of each worker is kept for what is urgent, so that it never waits for slow work that is not.
+            let (kept, all) = if rank_of(task) == Rank::Urgent { (WEIGHT_MAX, URGENT_FLIGHTS_MAX) } else { (0, 0) };
             let room = self.flights.len() < FLIGHTS_MAX + all;
-            loads.min().filter(|(load, _)| room && *load < self.per_worker + places).map(|(_, node)| node)
+            let window = |node| self.windows.get(&node).unwrap_or(&self.first_window).size();
+            loads.filter(|(load, node)| room && *load < window(*node) + kept).min().map(|(_, node)| node)
         };
         let candidates = self.ready.iter().enumerate().filter_map(|(at, task)| Some((at, free(task)?)));
         let (at, worker) = candidates.min_by_key(|(at, _)| (urgency(&self.ready[*at]), *at))?;
-        let flight = Flight { worker, task: self.ready.remove(at) };
+        let flight = Flight { worker, task: self.ready.remove(at), began: now };
         self.flights.insert(id, flight.clone());
         Some(flight)
     }
 
+    /// What the tasks of each worker weigh.
+    fn loads(&self) -> BTreeMap<NodeId, u64> {
+        let mut loads = BTreeMap::new();
+        for flight in self.flights.values() {
+            *loads.entry(flight.worker).or_default() += weight(&flight.task);
+        }
+        loads
+    }
+
     /// A flight has ended. One that was given up is not known any more and says nothing.
     pub fn finish(&mut self, id: u64, now: Duration, ended: &Result<Done, Fault>) -> After {
+        let loads = self.loads();
         let Some(flight) = self.flights.remove(&id) else {
             pacsvault_model::sometimes!("recovery: answer to a task that was given up");
             return After::Nothing;
         };
+        let took = now.saturating_sub(flight.began);
+        let window = self.windows.entry(flight.worker).or_insert(self.first_window);
+        window.ended(&flight.task, took, loads[&flight.worker], matches!(ended, Ok(Done::Relocated { .. })));
         let stripe = stripe_of(&flight.task);
         match ended {
             Ok(Done::Relocated { written_bytes, wan_bytes, .. }) => {

@@ -51,7 +51,7 @@ fn task(number: u128, targets: &[u8], tier: Tier, cause: Cause) -> Task {
         moves: (0_u8..).map(ShardIndex).zip(targets.iter().map(|target| VolumeId([*target; 16]))).collect(),
         cause,
         tier,
-        write_bytes: 1,
+        write_bytes: 4 << 20,
     }
 }
 
@@ -98,6 +98,35 @@ fn of_the_nodes_it_writes_to_the_freest_does_it() {
     let workers: Vec<u64> =
         (0..5).filter_map(|id| queue.next(id, at(0), &layout)).map(|flight| flight.worker.0).collect();
     assert_eq!(workers, [0, 1, 0, 1]);
+}
+
+/// How many tasks a worker has after a thousand, when each `takes` so long with so many under way.
+fn at_once(write_bytes: u64, takes: impl Fn(u32) -> Duration) -> usize {
+    let (layout, mut queue) = (layout(1), TaskQueue::new(16));
+    let (mut now, mut begun, mut ends) = (at(0), 0, BTreeSet::new());
+    for _ in 0..1_000 {
+        loop {
+            queue.add(vec![Task { write_bytes, ..repair(begun.into(), 0) }]);
+            if queue.next(begun, now, &layout).is_none() {
+                break;
+            }
+            ends.insert((now + takes(u32::try_from(queue.flying()).expect("few")), begun));
+            begun += 1;
+        }
+        let (end, id) = ends.pop_first().expect("a worker without tasks gets one");
+        now = end;
+        queue.finish(id, now, &Ok(Done::Relocated { written_bytes: 0, read_bytes: 0, wan_bytes: 0 }));
+    }
+    queue.flying() + 1
+}
+
+#[test]
+fn a_far_worker_gets_many_small_tasks_and_a_slow_one_few() {
+    let far = |_| Duration::from_millis(400);
+    assert_eq!([128 << 10, 2 << 20, 16 << 20].map(|bytes| at_once(bytes, far)), [128, 32, 16]);
+    let ten_a_second = at_once(128 << 10, |waiting| Duration::from_millis(100) * waiting);
+    assert!((15..60).contains(&ten_a_second), "{ten_a_second}");
+    assert_eq!(at_once(4 << 20, |waiting| at(20) * waiting), 1);
 }
 
 #[test]

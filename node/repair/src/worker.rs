@@ -2,9 +2,10 @@
 //!
 //! **Invariants.**
 //! - A shard is written to a new home only when its header leads to the stripe's root in the catalog; one that was made
-//!   again, only when all `k + m` shards together give that root.
+//!   again, only when its own bytes were hashed and all `k + m` digests together give that root.
 //! - The catalog hears of a new home only after that volume called this very shard durable.
-//! - A stripe is worked on once at a time here. Bytes of all tasks together stay within [`MEMORY_BYTES`].
+//! - A stripe is worked on once at a time here. Bytes of all tasks together stay within [`MEMORY_BYTES`], and some of that is
+//!   kept for urgent ones.
 //! - Nothing is remembered: a task that is repeated begins anew and finds what the last try left.
 //!
 //! **A crash between any two steps** leaves one of two things. Before the relocation is applied: shards on volumes that the
@@ -39,15 +40,18 @@ use pacsvault_ports::{
     env::{SharedEnv, blocking},
     peer::{Class, Fault, Freshness, Peer, PeerExt, PutShard, Target},
 };
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{Semaphore, SemaphorePermit};
 
 use crate::{
-    governor::{Governor, Urgency},
+    governor::{Governor, Ticket, Urgency},
+    leader::stopping,
     task_queue::{REPAIR_FAULT, Stripe, stripe_of},
 };
 
-/// Bytes of shards that all tasks of this node may hold: eight stripes of 16 MiB at 4+2 with a shard made again each.
+/// Bytes of shards that all tasks of this node may hold: nine stripes of 16 MiB at 4+2 with a shard made again each.
 pub const MEMORY_BYTES: u64 = 256 << 20;
+/// Of those, for tasks that are not urgent: all but one such stripe. They hold it while they wait for the governor.
+const PATIENT_BYTES: u64 = MEMORY_BYTES - (30 << 20);
 /// How long a volume may take to make a shard durable before the task fails.
 const PUT_DEADLINE: Duration = Duration::from_secs(20);
 /// How long after it began to write a worker may still propose the new homes: half of what the log allows, since catalog time
@@ -55,8 +59,12 @@ const PUT_DEADLINE: Duration = Duration::from_secs(20);
 const PROPOSED_WITHIN: Duration = Duration::from_millis(RELOCATE_WINDOW_MILLIS / 2);
 /// How long a volume may take to send a shard.
 const READ_DEADLINE: Duration = Duration::from_secs(10);
+/// How long before another volume is asked, too, by all that works in the background. That shard may cross between sites in vain.
+const HEDGE_AFTER: Duration = Duration::from_secs(1);
+/// Tasks that compute or read the catalog at once. Each has a thread for that; the others wait for the network.
+const THREADS: usize = 4;
 
-/// A copy of a shard that proved itself.
+/// A copy of a shard.
 struct Copy {
     header: ShardHeader,
     data: Bytes,
@@ -106,7 +114,10 @@ pub struct Worker {
     site: SiteName,
     coordinator: Coordinator,
     governor: Mutex<Governor>,
-    memory: Arc<Semaphore>,
+    /// In KiB, as `patient_memory`.
+    memory: Semaphore,
+    patient_memory: Semaphore,
+    threads: Semaphore,
     busy: Mutex<BTreeSet<Stripe>>,
     coders: Mutex<BTreeMap<Code, Coder>>,
 }
@@ -123,8 +134,23 @@ impl Drop for Busy<'_> {
     }
 }
 
+/// Takes a ticket out of the governor's queue: its task may be dropped while it waits.
+struct Queued<'a> {
+    worker: &'a Worker,
+    ticket: Ticket,
+}
+
+impl Drop for Queued<'_> {
+    fn drop(&mut self) {
+        self.worker.governor().leave(self.ticket);
+    }
+}
+
+/// Memory that a task holds.
+type Room<'a> = [Option<SemaphorePermit<'a>>; 2];
+
 impl Worker {
-    /// A worker of the node that is reached as `own`, at `site`, writing at most `rate` bytes per second (0: no limit).
+    /// A worker of the node that is reached as `own`, at `site`, reading and writing at most `rate` bytes per second (0: no limit).
     pub fn new(
         env: SharedEnv,
         peer: Arc<dyn Peer>,
@@ -137,6 +163,7 @@ impl Worker {
         let mut options = Options::new(replica.origin().principal, vec![own]);
         options.site = Some(site.clone());
         options.shard_deadline = READ_DEADLINE;
+        options.hedge_after = HEDGE_AFTER;
         options.background = true;
         options.keys = keys;
         // Seven sixteenths of it are for reads of any size, 896 MiB. A task reads at most twice what it may hold, 512 MiB for
@@ -145,7 +172,6 @@ impl Worker {
         options.stripe_memory_bytes = 8 * MEMORY_BYTES;
         let coordinator = Coordinator::new(options, env.clone(), peer.clone(), Arc::new(NoSigner));
         let governor = Mutex::new(Governor::new(rate, env.now().0));
-        let permits = usize::try_from(MEMORY_BYTES >> 10).unwrap_or(Semaphore::MAX_PERMITS);
         Self {
             env,
             peer,
@@ -153,7 +179,9 @@ impl Worker {
             site,
             coordinator,
             governor,
-            memory: Arc::new(Semaphore::new(permits)),
+            memory: Semaphore::new(kib(MEMORY_BYTES) as usize),
+            patient_memory: Semaphore::new(kib(PATIENT_BYTES) as usize),
+            threads: Semaphore::new(THREADS),
             busy: Mutex::default(),
             coders: Mutex::default(),
         }
@@ -190,6 +218,7 @@ impl Worker {
     /// Waits until `bytes` may be moved. Scrubbing and re-encoding ask here too.
     pub async fn pay(&self, urgency: Urgency, bytes: u64) {
         let ticket = self.governor().ask(self.env.now().0, urgency, bytes);
+        let _queued = Queued { worker: self, ticket };
         loop {
             let pause = self.governor().wait(self.env.now().0, ticket);
             let Some(pause) = pause else { return };
@@ -198,10 +227,18 @@ impl Worker {
     }
 
     /// Memory for `bytes`; all there is for what is larger.
-    async fn room(&self, bytes: u64) -> OwnedSemaphorePermit {
-        let kib = bytes.min(MEMORY_BYTES).div_ceil(1024).max(1);
-        let kib = u32::try_from(kib).unwrap_or(u32::MAX >> 4);
-        self.memory.clone().acquire_many_owned(kib).await.expect("the semaphore is never closed")
+    async fn room(&self, urgency: Urgency, bytes: u64) -> Room<'_> {
+        let patient = match urgency {
+            Urgency::Patient => self.patient_memory.acquire_many(kib(bytes.min(PATIENT_BYTES))).await.ok(),
+            Urgency::Urgent => None,
+        };
+        [patient, self.memory.acquire_many(kib(bytes.min(MEMORY_BYTES))).await.ok()]
+    }
+
+    /// Does `work` on one of the [`THREADS`].
+    async fn compute<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> Result<T, Fault> {
+        let _thread = self.threads.acquire().await;
+        blocking(self.env.as_ref(), work).await.ok_or_else(stopping)
     }
 
     /// Carries out a task.
@@ -222,9 +259,9 @@ impl Worker {
         let code = sealed.seal.code;
         let shard_bytes = code.shard_bytes(sealed.seal.stripes[at(&task)].stripe_bytes);
         let shards = code.total() as u64 + task.moves.len() as u64;
-        let _room = self.room(shard_bytes * shards).await;
+        let room = self.room(Urgency::of(task.tier), shard_bytes * shards).await;
         let job = Job { worker: self, task: &task, sealed: &sealed, layout: &layout, shard_bytes };
-        job.run().await
+        job.run(room).await
     }
 
     /// The record, when the stripe is as the task says: as this replica has it, or as the cluster does.
@@ -239,8 +276,7 @@ impl Worker {
 
     async fn look(&self, task: &Task) -> Result<Option<SealedInstance>, Fault> {
         let (view, instance) = (self.replica.view(), task.instance);
-        let read = blocking(self.env.as_ref(), move || query::by_instance(view.as_ref(), instance)).await;
-        let read = read.ok_or_else(|| Fault::new(Class::Retry, "PV-STOPPING", "this node is stopping"))?;
+        let read = self.compute(move || query::by_instance(view.as_ref(), instance)).await?;
         let sealed = read.map_err(|error| Fault::new(Class::Bug, "PV-CATALOG", error.to_string()))?;
         Ok(sealed.filter(|sealed| {
             let stripe = sealed.seal.stripes.get(at(task));
@@ -253,6 +289,10 @@ impl Worker {
         let mut coders = self.coders.lock().unwrap_or_else(PoisonError::into_inner);
         coders.entry(code).or_insert_with(|| Coder::new(code)).clone()
     }
+}
+
+fn kib(bytes: u64) -> u32 {
+    u32::try_from(bytes.div_ceil(1024).max(1)).unwrap_or(u32::MAX)
 }
 
 fn at(task: &Task) -> usize {
@@ -273,7 +313,8 @@ struct Job<'a> {
 }
 
 impl Job<'_> {
-    async fn run(&self) -> Result<Done, Fault> {
+    /// `room` is kept while shards are in memory.
+    async fn run(&self, room: Room<'_>) -> Result<Done, Fault> {
         let mut tally = Tally::default();
         let mut copies: BTreeMap<ShardIndex, Copy> = BTreeMap::new();
         let mut absent = Vec::new();
@@ -303,11 +344,13 @@ impl Job<'_> {
                 }
             }
         }
-        self.worker.pay(self.urgency(), self.shard_bytes * copies.len() as u64).await;
+        // The next reads wait for these bytes. If this waited, it would do so behind all other tasks, and hold its memory meanwhile.
+        self.worker.governor().charge(self.worker.env.now().0, self.urgency(), self.shard_bytes * copies.len() as u64);
         let began = self.worker.env.now().0;
         // Read before anything is written: by it a holder knows when its copy can no longer become named.
         let not_after = WallMillis(self.worker.replica.catalog_time().0.saturating_add(RELOCATE_WINDOW_MILLIS));
         let durable = self.put(copies, &mut tally).await?;
+        drop(room);
         if self.worker.env.now().0.saturating_sub(began) > PROPOSED_WITHIN {
             // The log would refuse it soon, and from then on holders may take the copies for stale ones.
             pacsvault_model::sometimes!("recovery: repair gave up: its writes took too long");
@@ -397,10 +440,24 @@ impl Job<'_> {
         absent: &[ShardIndex],
         tally: &mut Tally,
     ) -> Result<Result<BTreeMap<ShardIndex, Copy>, String>, Fault> {
-        let shards = match self.gather(absent, tally).await? {
-            Ok(shards) => shards,
-            Err(reason) => return Ok(Err(reason)),
-        };
+        if let Some(unproven) = self.gather(absent, tally).await
+            && let Some(made) = self.make(absent, unproven).await?
+        {
+            return Ok(Ok(made));
+        }
+        let wrong = || "its sound shards do not belong to one another: it was written wrongly".to_owned();
+        match self.gather_singly(tally).await? {
+            Ok(proven) => Ok(self.make(absent, proven).await?.ok_or_else(wrong)),
+            Err(reason) => Ok(Err(reason)),
+        }
+    }
+
+    /// The `absent` shards, if what is computed from `shards` leads to the root. Those of `shards` that are absent must be proven.
+    async fn make(
+        &self,
+        absent: &[ShardIndex],
+        shards: Vec<Copy>,
+    ) -> Result<Option<BTreeMap<ShardIndex, Copy>>, Fault> {
         let (code, seal) = (self.sealed.seal.code, &self.sealed.seal.stripes[at(self.task)]);
         let coder = self.worker.coder(code);
         let (instance, stripe, bytes, root) =
@@ -414,26 +471,25 @@ impl Job<'_> {
             }
             let all: Vec<ShardIndex> = (0..=u8::MAX).map(ShardIndex).take(code.total()).collect();
             let all = coder.rebuild(&places, &all).map_err(|error| failed(Class::Bug, error.to_string()))?;
-            // What was read has been hashed already.
+            // Only what was computed is hashed. A wrong byte that was read makes all of that wrong.
             let digests = proven.into_iter().zip(&all).map(|(proven, data)| proven.unwrap_or_else(|| Digest::of(data)));
             let proofs = Proofs::of(digests.collect());
             pacsvault_model::sometimes!("recovery: lost shards made again");
             if proofs.root != root {
-                return Ok(Err("its sound shards do not belong to one another: it was written wrongly".to_owned()));
+                return Ok(None);
             }
             let made = (0..=u8::MAX).map(ShardIndex).zip(all).filter(|(shard, _)| wanted.contains(shard));
             let copy = |(shard, data): (ShardIndex, Bytes)| {
                 let header = proofs.header(ShardId { instance, stripe, shard }, code, bytes, &label, &data);
                 (shard, Copy { header, data })
             };
-            Ok(Ok(made.map(copy).collect()))
+            Ok(Some(made.map(copy).collect()))
         };
-        let made = blocking(self.worker.env.as_ref(), work).await;
-        made.ok_or_else(|| Fault::new(Class::Retry, "PV-STOPPING", "this node is stopping"))?
+        self.worker.compute(work).await?
     }
 
-    /// Any `k` sound shards, own site first.
-    async fn gather(&self, absent: &[ShardIndex], tally: &mut Tally) -> Result<Result<Vec<Copy>, String>, Fault> {
+    /// Any `k` shards that are not `absent`, own site first, if they are where the catalog says. Their bytes are not proven.
+    async fn gather(&self, absent: &[ShardIndex], tally: &mut Tally) -> Option<Vec<Copy>> {
         let k = self.sealed.seal.code.data();
         let persisted = |shard: &ShardIndex| self.task.persisted & (1 << shard.0) != 0;
         let all = || (0..=u8::MAX).map(ShardIndex).zip(&self.task.expected);
@@ -441,24 +497,22 @@ impl Job<'_> {
             persisted(shard) && !absent.contains(shard) && self.readable(**volume)
         };
         let exclude: BTreeSet<ShardIndex> = all().filter(|pair| !ready(pair)).map(|(shard, _)| shard).collect();
-        if all().filter(ready).count() >= k {
-            self.worker.pay(self.urgency(), self.shard_bytes * k as u64).await;
-            let read = self.worker.coordinator.read_shards(self.sealed, self.task.stripe, &exclude).await;
-            match read {
-                Ok(shards) => {
-                    tally.read += self.shard_bytes * shards.len() as u64;
-                    if shards.iter().any(|(header, _)| self.is_elsewhere(header.id.shard)) {
-                        pacsvault_model::sometimes!("recovery: repair read shards of other sites");
-                    }
-                    for (header, _) in &shards {
-                        self.count_wan(tally, self.task.expected[usize::from(header.id.shard.0)]);
-                    }
-                    return Ok(Ok(shards.into_iter().map(|(header, data)| Copy { header, data }).collect()));
-                }
-                Err(fault) => tracing::debug!(stripe = %self.task.stripe, %fault, "looking for each shard by itself"),
-            }
+        if all().filter(ready).count() < k {
+            return None;
         }
-        self.gather_singly(k, tally).await
+        self.worker.pay(self.urgency(), self.shard_bytes * k as u64).await;
+        let read = self.worker.coordinator.read_unproven_shards(self.sealed, self.task.stripe, &exclude).await;
+        let tell =
+            |fault: &Fault| tracing::debug!(stripe = %self.task.stripe, %fault, "looking for each shard by itself");
+        let shards = read.inspect_err(tell).ok()?;
+        tally.read += self.shard_bytes * shards.len() as u64;
+        if shards.iter().any(|(header, _)| self.is_elsewhere(header.id.shard)) {
+            pacsvault_model::sometimes!("recovery: repair read shards of other sites");
+        }
+        for (header, _) in &shards {
+            self.count_wan(tally, self.task.expected[usize::from(header.id.shard.0)]);
+        }
+        Some(shards.into_iter().map(|(header, data)| Copy { header, data }).collect())
     }
 
     fn is_elsewhere(&self, shard: ShardIndex) -> bool {
@@ -466,9 +520,10 @@ impl Job<'_> {
         node.is_some_and(|node| node.site != self.worker.site)
     }
 
-    /// Looks for every shard wherever it may be, and learns why it is not there.
-    async fn gather_singly(&self, k: usize, tally: &mut Tally) -> Result<Result<Vec<Copy>, String>, Fault> {
+    /// Any `k` proven shards. Looks for each wherever it may be, and learns why it is not there.
+    async fn gather_singly(&self, tally: &mut Tally) -> Result<Result<Vec<Copy>, String>, Fault> {
         pacsvault_model::sometimes!("recovery: repair looked for each shard by itself");
+        let k = self.sealed.seal.code.data();
         let mut have = Vec::new();
         let mut misses = BTreeMap::new();
         let mut all: Vec<ShardIndex> = (0..=u8::MAX).map(ShardIndex).take(self.sealed.seal.code.total()).collect();

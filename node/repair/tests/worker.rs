@@ -13,7 +13,7 @@ use bytes::Bytes;
 use futures::FutureExt;
 use pacsvault_model::{
     catalog::{Command, Outcome},
-    health::report::Done,
+    health::{Pace, report::Done},
     ids::{ShardIndex, StripeIndex, VolumeId},
     layout::{NodeState, VolumeState},
     shard::ShardId,
@@ -22,6 +22,7 @@ use pacsvault_ports::{
     crash,
     peer::{Class, Fault},
 };
+use pacsvault_repair::governor::Urgency;
 use tokio::task::JoinHandle;
 
 use support::{STRIPE_BYTES, World, catalog, instance, node_id, pace, until, volume};
@@ -86,6 +87,22 @@ async fn damaged_bytes_are_neither_copied_nor_built_upon() {
     let done = healer.repair(world.task(id, &[(0, catalog::spare(0)), (1, catalog::spare(1))])).await.unwrap();
     assert_eq!(written(&done).0, 2 * SHARD);
     assert!(world.is_whole(id));
+}
+
+#[tokio::test]
+async fn a_wrong_byte_in_any_shard_that_is_read_is_found_and_read_around() {
+    for wrong in 0..5 {
+        let world = World::new(false);
+        let id = world.store(1, 0b01_1111);
+        let place = (volume(wrong), shard_id(1, wrong));
+        let sound = world.shards()[&place].clone();
+        let mut bytes = sound.1.to_vec();
+        bytes[7] ^= 1;
+        world.shards().insert(place, (sound.0.clone(), bytes.into()));
+        written(&world.healer(5, pace()).repair(world.task(id, &[(5, volume(5))])).await.unwrap());
+        world.shards().insert(place, sound);
+        assert!(world.is_whole(id), "with shard {wrong} wrong");
+    }
 }
 
 #[tokio::test]
@@ -225,4 +242,13 @@ async fn a_crash_between_any_two_steps_leaves_the_old_homes_or_the_new_ones() {
         assert_eq!(again == Done::Outdated, done, "{tag}: {again:?}");
         assert!(world.is_whole(id) && homes(&world)[0] == catalog::spare(0), "{tag}");
     }
+}
+
+#[tokio::test]
+async fn nobody_waits_for_the_bytes_of_tasks_that_were_dropped() {
+    let healer = World::new(false).healer(5, Pace { repair_rate: 64 << 10, ..pace() });
+    let pay = |bytes| healer.worker().pay(Urgency::Patient, bytes);
+    pay(32 << 10).await;
+    assert!(pay(1 << 30).now_or_never().is_none(), "it waits, and its caller's deadline passes");
+    tokio::time::timeout(support::PATIENCE, pay(1)).await.expect("within a second");
 }

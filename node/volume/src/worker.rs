@@ -3,6 +3,7 @@
 //! **Invariants.** At most [`LANES`] writing jobs run at once; each takes everything that waits, up to a batch, and answers
 //! it after one sync. While something waits, a job runs. What waits is bounded by [`WAITING_MAX`] and
 //! [`WAITING_BYTES_MAX`]; beyond that callers are refused at once. Dropping a future does not undo its write.
+//! At most [`REPAIR_READS_MAX`] reads of repair are at the disk.
 //!
 //! Nothing here knows a runtime: jobs run under [`pacsvault_ports::env::Env::run_blocking`], in the simulator inline.
 
@@ -23,6 +24,7 @@ use pacsvault_ports::{
     env::{MonoTime, SharedEnv, blocking},
     peer::{ShardData, VolumeStatus},
 };
+use tokio::sync::Semaphore;
 
 use crate::{
     compact::Compacted,
@@ -38,6 +40,8 @@ pub const LANES: usize = 1;
 pub const WAITING_MAX: usize = 4096;
 /// Most bytes that wait: a second of a slow disk.
 pub const WAITING_BYTES_MAX: u64 = 128 << 20;
+/// Reads of repair at once. Workers ask for hundreds; at the disk they would stand in front of every client, each with a thread.
+pub const REPAIR_READS_MAX: usize = 4;
 /// Most ops in one batch: bounds the records that one crash can leave unproven.
 const BATCH_OPS_MAX: usize = 1024;
 
@@ -84,6 +88,7 @@ struct Shared {
     store: Arc<Store>,
     env: SharedEnv,
     queue: Mutex<Queue>,
+    repair_reads: Arc<Semaphore>,
     figures: Figures,
 }
 
@@ -117,7 +122,10 @@ impl Volume {
     /// A handle to `store` that works under `env`.
     pub fn new(store: Store, env: SharedEnv) -> Self {
         let figures = Figures::of(store.volume());
-        Self { shared: Arc::new(Shared { store: Arc::new(store), env, queue: Mutex::default(), figures }) }
+        let repair_reads = Arc::new(Semaphore::new(REPAIR_READS_MAX));
+        Self {
+            shared: Arc::new(Shared { store: Arc::new(store), env, queue: Mutex::default(), repair_reads, figures }),
+        }
     }
 
     /// The store itself, for blocking callers such as sweeps.
@@ -167,14 +175,22 @@ impl Volume {
         len_bytes: u64,
         purpose: Purpose,
     ) -> BoxFuture<'static, Result<ShardData, Error>> {
-        let (shared, began) = (self.shared.clone(), self.shared.env.now());
-        let cached = (purpose == Purpose::Client).then(|| shared.store.read_cached(id, offset_bytes, len_bytes));
-        let read = match cached.flatten() {
-            Some(read) => Box::pin(std::future::ready(Ok(read))),
-            None => self.beside(move |store| store.read_for(purpose, id, offset_bytes, len_bytes)),
-        };
+        let this = self.clone();
         Box::pin(async move {
-            let read = read.await?;
+            let shared = &this.shared;
+            let (may_be_cached, turn) = match purpose {
+                Purpose::Client => (true, None),
+                Purpose::Repair => (false, shared.repair_reads.clone().acquire_owned().await.ok()),
+            };
+            let began = shared.env.now();
+            let from_disk = move |store: &Store| {
+                let _turn = turn;
+                store.read_for(purpose, id, offset_bytes, len_bytes)
+            };
+            let read = match may_be_cached.then(|| shared.store.read_cached(id, offset_bytes, len_bytes)).flatten() {
+                Some(read) => read,
+                None => this.beside(from_disk).await?,
+            };
             shared.figures.read.record(shared.env.now().0.saturating_sub(began.0));
             shared.figures.read_bytes.increment(read.data.len() as u64);
             Ok(read)

@@ -31,7 +31,7 @@ pub struct Pace {
     pub repair_after: Duration,
     /// Most bytes per second that one node writes for repair and moves; 0 is no limit. Default 0: it yields to clients.
     pub repair_rate: u64,
-    /// Most stripes that one node works on at once. Default 16.
+    /// Most stripes that one node works on at once; up to eight small ones count as one. Default 16.
     pub repair_parallel: usize,
     /// Every shard is verified once in this time. Default 14 days.
     pub scrub_within: Duration,

@@ -10,7 +10,10 @@ use pacsvault_ports::{
 use pacsvault_simdisk::OpKind;
 
 use super::*;
-use crate::{Purpose, Volume, worker::WAITING_MAX};
+use crate::{
+    Purpose, Volume,
+    worker::{REPAIR_READS_MAX, WAITING_MAX},
+};
 
 /// Keeps jobs until told to run them.
 #[derive(Default)]
@@ -122,6 +125,22 @@ fn all_that_waits_shares_one_sync() {
         std::thread::yield_now();
     }
     assert_eq!(read.join().unwrap().unwrap().data, shard(12, 1000).1);
+}
+
+#[test]
+fn a_client_finds_few_reads_of_repair_in_front_of_it() {
+    let (store, _) = open(&formatted(), 1).unwrap();
+    put(&store, 1, 10).unwrap();
+    let env = Arc::new(Held::default());
+    let volume = Volume::new(store, env.clone());
+    let purposes = [Purpose::Repair; 2 * REPAIR_READS_MAX].into_iter().chain([Purpose::Client]);
+    let mut reads = join_all(purposes.map(|purpose| volume.get(id(1), 0, u64::MAX, purpose)));
+    for jobs in [REPAIR_READS_MAX + 1, REPAIR_READS_MAX] {
+        assert!((&mut reads).now_or_never().is_none());
+        assert_eq!(env.0.lock().unwrap().len(), jobs);
+        env.run_all();
+    }
+    assert!(block_on(reads).iter().all(Result::is_ok));
 }
 
 #[test]
