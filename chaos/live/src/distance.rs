@@ -1,4 +1,4 @@
-//! What distance between sites costs a client: three sites of two nodes on the emulated network, ever farther apart.
+//! What distance between sites costs a client, and repair: three sites of two nodes on the emulated network, ever farther apart.
 //!
 //! **Invariants.** Only what was acknowledged, or read whole, is counted. A fault ends the measurement.
 
@@ -9,11 +9,16 @@ use std::{
 
 use anyhow::Context;
 use bytes::Bytes;
-use futures::{StreamExt, TryStreamExt, future::try_join_all};
+use futures::{StreamExt, TryStreamExt, future::try_join_all, stream};
 use pacsvault_client::{Client, Mode, Source};
 use pacsvault_coordinator::{GetQuery, PutHeader};
+use pacsvault_harness::output;
 use pacsvault_model::ids::ObjectKey;
-use pacsvault_testkit::bed::bin_dir;
+use pacsvault_ports::peer::{Reply, Request};
+use pacsvault_testkit::{
+    bed::bin_dir,
+    operator::{Operator, unhealed},
+};
 
 use crate::{
     driver::local::{Local, Options, Timings},
@@ -31,8 +36,13 @@ const LARGE_BYTES: u32 = 256 << 20;
 const SLICES: usize = 20;
 /// Writers at once, besides one alone.
 const WRITERS: u32 = 4;
+/// Slices of which a shard is rebuilt, and how many of them are stored at once.
+const REBUILT_SLICES: usize = 2_048;
+const FILLERS: usize = 64;
+/// How long the rebuild may take: 1 MB/s.
+const REBUILT_WITHIN: Duration = Duration::from_secs(300);
 
-/// Prints a row for each distance and each place of the client. Clusters are made in `tmp`.
+/// Prints a row for each distance and each place of the client, then one for a rebuild at each distance. Clusters are made in `tmp`.
 ///
 /// # Errors
 /// A cluster does not start, or refuses something.
@@ -42,17 +52,7 @@ pub fn measure(tmp: &Path) -> anyhow::Result<()> {
     );
     let topology = Topology::new(3, 2, false);
     for millis in ROUND_TRIPS {
-        let link = |(from, to): (&str, &str)| ((from.to_owned(), to.to_owned()), Duration::from_millis(millis / 2));
-        let latency = SiteLatency::from([("a", "b"), ("a", "c"), ("b", "c")].map(link));
-        let local = Local::start(&Options {
-            topology: &topology,
-            bin: bin_dir()?,
-            tmp: tmp.to_owned(),
-            previous: None,
-            small_disks: false,
-            timings: Timings::Default,
-            wan: Some(&|hosts| net::proxy(hosts, &latency)),
-        })?;
+        let local = start(&topology, millis, tmp)?;
         let (leading, _) = local.bed.leader()?;
         let other = topology.clients.keys().find(|site| **site != leading).context("three sites")?;
         for (place, site) in [("at the leader's site", &leading), ("elsewhere", other)] {
@@ -61,7 +61,50 @@ pub fn measure(tmp: &Path) -> anyhow::Result<()> {
             println!("| {millis} ms | {place} | {figures} |");
         }
     }
+    println!("\n| round trip | rebuild of {REBUILT_SLICES} slices |");
+    for millis in ROUND_TRIPS {
+        println!("| {millis} ms | {:.0} MB/s |", rebuild(start(&topology, millis, tmp)?, &topology)?);
+    }
     Ok(())
+}
+
+/// A cluster with a round trip of `millis` between its sites.
+fn start(topology: &Topology, millis: u64, tmp: &Path) -> anyhow::Result<Local> {
+    let link = |(from, to): (&str, &str)| ((from.to_owned(), to.to_owned()), Duration::from_millis(millis / 2));
+    let latency = SiteLatency::from([("a", "b"), ("a", "c"), ("b", "c")].map(link));
+    Local::start(&Options {
+        topology,
+        bin: bin_dir()?,
+        tmp: tmp.to_owned(),
+        previous: None,
+        small_disks: false,
+        timings: Timings::Default,
+        wan: Some(&|hosts| net::proxy(hosts, &latency)),
+    })
+}
+
+/// Stores slices, and kills a node that is not at the leader's site. MB/s of shards, from giving it up until all is whole.
+fn rebuild(mut local: Local, topology: &Topology) -> anyhow::Result<f64> {
+    let (site, leader) = local.bed.leader()?;
+    let (client, slice) = (local.client(topology, &site, Mode::Direct)?, Bytes::from(vec![0; SLICE_BYTES]));
+    let puts = stream::iter(0..REBUILT_SLICES).map(|_| put(&client, &slice)).buffer_unordered(FILLERS);
+    local.bed.runtime.block_on(puts.map_ok(drop).try_collect::<()>())?;
+    let bed = &mut local.bed;
+    let lost = bed.cluster.nodes.iter().find(|node| node.site != site).context("three sites")?.name.clone();
+    let volumes = bed.status_of(&lost)?.volumes;
+    bed.cluster.kill(|node| node.name == lost)?;
+    let (began, mut done_bytes) = (Instant::now(), 0);
+    for volume in volumes {
+        output(bed.cluster.admin().args(["cluster", "fence-volume", &volume.volume.to_string(), "--yes"]))?;
+    }
+    bed.until(REBUILT_WITHIN, "the rebuild", || {
+        let Reply::Health(health) = bed.ask(&leader, Request::Health, Duration::from_secs(3))? else {
+            return Ok(false);
+        };
+        done_bytes = health.done_bytes;
+        Ok(health.done_stripes >= u64::try_from(REBUILT_SLICES)? && unhealed(&health).is_none())
+    })?;
+    Ok(f64::from(u32::try_from(done_bytes)?) / 1e6 / began.elapsed().as_secs_f64())
 }
 
 async fn figures(client: &Client, round_trip: Duration) -> anyhow::Result<String> {
