@@ -6,8 +6,8 @@
 //! additive increase and multiplicative decrease). A rate that is not used up is not raised. Bytes are granted at that rate, to urgent
 //! work first. With idle clients, or before their baseline is known, only the configured limit counts.
 //!
-//! **Invariants.** Time is an argument and never goes back. What an operator configured is never exceeded over a second or
-//! longer. Below it, urgent work gets at least [`FLOOR_URGENT`] and other work, when none is urgent, at least [`FLOOR`],
+//! **Invariants.** Time is an argument and never goes back. What an operator configured is exceeded by no more than the
+//! tasks under way move. Below it, urgent work gets at least [`FLOOR_URGENT`] and other work, when none is urgent, at least [`FLOOR`],
 //! whatever clients feel: repair always ends. Whoever asks is let through in order of asking, within its urgency. Nobody waits for the bytes
 //! of one who has left.
 
@@ -373,7 +373,7 @@ mod tests {
         let mut governor = Governor::new(MIB, Duration::ZERO);
         let tickets = [(); 2].map(|()| governor.ask(ms(0), Urgency::Patient, MIB));
         governor.charge(ms(0), Urgency::Patient, MIB);
-        assert!(governor.wait(ms(1_900), tickets[1]).is_some() && governor.wait(ms(2_000), tickets[1]).is_none());
+        assert!(governor.wait(ms(1_900), tickets[1]).is_some() && governor.wait(ms(2_100), tickets[1]).is_none());
     }
 
     #[test]

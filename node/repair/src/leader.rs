@@ -161,7 +161,7 @@ impl Healer {
         let Some(layout) = self.parts.replica.layout() else { return Ok(()) };
         let after = self.leader(|leader| {
             let after: Vec<After> =
-                ended.iter().map(|(flight, result)| leader.queue.finish(*flight, now, result)).collect();
+                ended.iter().map(|(flight, at, result)| leader.queue.finish(*flight, *at, result)).collect();
             (leader.term, after)
         });
         let Some((term, after)) = after else {
@@ -172,7 +172,7 @@ impl Healer {
             *bench = Bench { term, ..Bench::default() };
         }
         bench.moved |= !ended.is_empty();
-        ended.iter().filter_map(|(_, result)| result.as_ref().ok()).for_each(telemetry::done);
+        ended.iter().filter_map(|(.., result)| result.as_ref().ok()).for_each(telemetry::done);
         self.propose(after.into_iter().filter_map(quarantine).collect());
         if self.survey_due(bench, now, &layout) {
             self.survey(bench, &layout).await?;
@@ -293,7 +293,7 @@ impl Healer {
                 } else if let Ok(Done::Irreparable(reason)) = &result {
                     tracing::warn!(worker, reason, "a stripe cannot be repaired for now");
                 }
-                healer.lock_ended().push((id, result));
+                healer.lock_ended().push((id, healer.parts.env.now().0, result));
                 healer.wake.notify_one();
             }));
         }

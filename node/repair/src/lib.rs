@@ -93,8 +93,8 @@ pub struct Parts {
     pub keys: Arc<Keys>,
 }
 
-/// Tasks that ended: which flight, and how.
-type Ended = Vec<(u64, Result<Done, Fault>)>;
+/// Tasks that ended: which flight, when, and how.
+type Ended = Vec<(u64, Duration, Result<Done, Fault>)>;
 
 /// See the documentation of this module.
 pub struct Healer {

@@ -1,7 +1,7 @@
 //! The leader's queue: what is ready to be done, what is being done, what failed and when to try it again.
 //!
 //! **Invariants.** Time is an argument. A stripe is ready or being worked on at most once. A worker gets tasks while its window
-//! has room (`window.rs`), and a little more that is urgent. All together have no more than [`FLIGHTS_MAX`] and some urgent ones. The most urgent
+//! has room (`window.rs`), and one that is urgent in any case. All together have no more than [`FLIGHTS_MAX`] and some urgent ones. The most urgent
 //! task whose worker is free goes first, so a slow worker or a stripe that fails holds up nobody else. Everything here may be forgotten: it is derived again.
 
 use std::{
@@ -16,7 +16,7 @@ use pacsvault_model::{
 };
 use pacsvault_ports::peer::{Class, Fault};
 
-use crate::window::{WEIGHT_MAX, Window, weight};
+use crate::window::{Window, weight};
 
 /// Code of what went wrong with a stripe, as opposed to its worker or the way there.
 pub const REPAIR_FAULT: &str = "PV-REPAIR";
@@ -269,15 +269,20 @@ impl TaskQueue {
     pub fn next(&mut self, id: u64, now: Duration, layout: &Layout) -> Option<Flight> {
         self.benched.retain(|_, until| *until > now);
         let load = self.loads();
+        let urgent = self.flights.values().filter(|flight| rank_of(&flight.task) == Rank::Urgent);
+        let hurried: BTreeSet<NodeId> = urgent.map(|flight| flight.worker).collect();
         let free = |task: &Task| {
             let nodes = task.moves.iter().filter_map(|(_, volume)| layout.node_of(*volume));
             let able = nodes.filter(|node| node.state == NodeState::Up && !self.benched.contains_key(&node.id));
             let loads = able.map(|node| (load.get(&node.id).copied().unwrap_or(0), node.id));
-            // Some room of each worker is kept for what is urgent, so that it never waits for slow work that is not.
-            let (kept, all) = if rank_of(task) == Rank::Urgent { (WEIGHT_MAX, URGENT_FLIGHTS_MAX) } else { (0, 0) };
-            let room = self.flights.len() < FLIGHTS_MAX + all;
-            let window = |node| self.windows.get(&node).unwrap_or(&self.first_window).size();
-            loads.filter(|(load, node)| room && *load < window(*node) + kept).min().map(|(_, node)| node)
+            // One urgent task for each worker is begun whatever it has, so that it never waits for slow work that is not.
+            let urgent = rank_of(task) == Rank::Urgent;
+            let room = self.flights.len() < FLIGHTS_MAX + if urgent { URGENT_FLIGHTS_MAX } else { 0 };
+            let takes = |(load, node): &(u64, NodeId)| {
+                *load < self.windows.get(node).unwrap_or(&self.first_window).size()
+                    || (urgent && !hurried.contains(node))
+            };
+            loads.filter(takes).min().filter(|_| room).map(|(_, node)| node)
         };
         let candidates = self.ready.iter().enumerate().filter_map(|(at, task)| Some((at, free(task)?)));
         let (at, worker) = candidates.min_by_key(|(at, _)| (urgency(&self.ready[*at]), *at))?;

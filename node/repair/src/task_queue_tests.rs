@@ -126,7 +126,9 @@ fn a_far_worker_gets_many_small_tasks_and_a_slow_one_few() {
     assert_eq!([128 << 10, 2 << 20, 16 << 20].map(|bytes| at_once(bytes, far)), [128, 32, 16]);
     let ten_a_second = at_once(128 << 10, |waiting| Duration::from_millis(100) * waiting);
     assert!((15..60).contains(&ten_a_second), "{ten_a_second}");
-    assert_eq!(at_once(4 << 20, |waiting| at(20) * waiting), 1);
+    let behind_one_that_hangs = at_once(128 << 10, |_| at(10));
+    assert!((15..20).contains(&behind_one_that_hangs), "{behind_one_that_hangs}");
+    assert_eq!(at_once(4 << 20, |waiting| at(100) * waiting), 1);
 }
 
 #[test]

@@ -11,13 +11,16 @@ use std::time::Duration;
 use pacsvault_model::health::Task;
 
 /// The most that a task weighs: a shard of the largest stripe at 4+2.
-pub const WEIGHT_MAX: u64 = 4 << 20;
+const WEIGHT_MAX: u64 = 4 << 20;
 /// The least, for its calls and its entry in the log.
 const WEIGHT_MIN: u64 = WEIGHT_MAX / 8;
 /// A window begins with two large tasks, or sixteen small ones.
 const FIRST: u64 = 2 * WEIGHT_MAX;
 /// A task that takes longer has waited for others: four round trips of 160 ms, a hedged read, and time to spare.
 const SLOW_AFTER: Duration = Duration::from_secs(3);
+/// Tasks are also slow when they wait for a holder that hangs, and fewer would not help. So a window falls below [`FIRST`] only
+/// when they take half of their deadline.
+const LATE_AFTER: Duration = Duration::from_secs(60);
 
 /// What `task` takes of a window: the bytes that it writes, within bounds.
 pub fn weight(task: &Task) -> u64 {
@@ -48,7 +51,8 @@ impl Window {
     /// A window of tasks that are done quickly makes it half as large again; one of slow tasks halves it.
     pub fn ended(&mut self, task: &Task, took: Duration, load: u64, is_done: bool) {
         let step = weight(task) / 2;
-        if took > SLOW_AFTER {
+        let limit = if self.size > FIRST { SLOW_AFTER } else { LATE_AFTER };
+        if took > limit {
             self.size = self.size.saturating_sub(step).max(WEIGHT_MIN);
         } else if is_done && load >= self.size / 2 {
             self.size = (self.size + step).min(self.size_max);

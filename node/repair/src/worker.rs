@@ -40,7 +40,7 @@ use pacsvault_ports::{
     env::{SharedEnv, blocking},
     peer::{Class, Fault, Freshness, Peer, PeerExt, PutShard, Target},
 };
-use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::sync::{OnceCell, Semaphore, SemaphorePermit};
 
 use crate::{
     governor::{Governor, Ticket, Urgency},
@@ -50,8 +50,8 @@ use crate::{
 
 /// Bytes of shards that all tasks of this node may hold: nine stripes of 16 MiB at 4+2 with a shard made again each.
 pub const MEMORY_BYTES: u64 = 256 << 20;
-/// Of those, for tasks that are not urgent: all but one such stripe. They hold it while they wait for the governor.
-const PATIENT_BYTES: u64 = MEMORY_BYTES - (30 << 20);
+/// Of those, for tasks that are not urgent: all but a stripe that lacks two shards. They hold it while they wait for the governor.
+const PATIENT_BYTES: u64 = MEMORY_BYTES - (32 << 20);
 /// How long a volume may take to make a shard durable before the task fails.
 const PUT_DEADLINE: Duration = Duration::from_secs(20);
 /// How long after it began to write a worker may still propose the new homes: half of what the log allows, since catalog time
@@ -260,7 +260,8 @@ impl Worker {
         let shard_bytes = code.shard_bytes(sealed.seal.stripes[at(&task)].stripe_bytes);
         let shards = code.total() as u64 + task.moves.len() as u64;
         let room = self.room(Urgency::of(task.tier), shard_bytes * shards).await;
-        let job = Job { worker: self, task: &task, sealed: &sealed, layout: &layout, shard_bytes };
+        let job =
+            Job { worker: self, task: &task, sealed: &sealed, layout: &layout, shard_bytes, turn: OnceCell::new() };
         job.run(room).await
     }
 
@@ -310,6 +311,8 @@ struct Job<'a> {
     sealed: &'a SealedInstance,
     layout: &'a Arc<Layout>,
     shard_bytes: u64,
+    /// Set when the governor has let it through.
+    turn: OnceCell<()>,
 }
 
 impl Job<'_> {
@@ -344,8 +347,7 @@ impl Job<'_> {
                 }
             }
         }
-        // The next reads wait for these bytes. If this waited, it would do so behind all other tasks, and hold its memory meanwhile.
-        self.worker.governor().charge(self.worker.env.now().0, self.urgency(), self.shard_bytes * copies.len() as u64);
+        self.pay(copies.len()).await;
         let began = self.worker.env.now().0;
         // Read before anything is written: by it a holder knows when its copy can no longer become named.
         let not_after = WallMillis(self.worker.replica.catalog_time().0.saturating_add(RELOCATE_WINDOW_MILLIS));
@@ -361,6 +363,13 @@ impl Job<'_> {
 
     fn urgency(&self) -> Urgency {
         Urgency::of(self.task.tier)
+    }
+
+    /// Pays for moving so many shards. A task waits only the first time: behind its own bytes, at a low rate, it would never end in time.
+    async fn pay(&self, shards: usize) {
+        let mut unpaid = self.shard_bytes * shards as u64;
+        self.turn.get_or_init(|| self.worker.pay(self.urgency(), std::mem::take(&mut unpaid))).await;
+        self.worker.governor().charge(self.worker.env.now().0, self.urgency(), unpaid);
     }
 
     /// Counts bytes that moved between this node and `volume`.
@@ -419,7 +428,7 @@ impl Job<'_> {
     }
 
     async fn read(&self, shard: ShardIndex, volume: VolumeId, tally: &mut Tally) -> Result<Copy, Fault> {
-        self.worker.pay(self.urgency(), self.shard_bytes).await;
+        self.pay(1).await;
         let read = self.worker.coordinator.read_shard(self.sealed, self.task.stripe, shard, volume).await;
         match read {
             Ok((header, data)) => {
@@ -500,7 +509,7 @@ impl Job<'_> {
         if all().filter(ready).count() < k {
             return None;
         }
-        self.worker.pay(self.urgency(), self.shard_bytes * k as u64).await;
+        self.pay(k).await;
         let read = self.worker.coordinator.read_unproven_shards(self.sealed, self.task.stripe, &exclude).await;
         let tell =
             |fault: &Fault| tracing::debug!(stripe = %self.task.stripe, %fault, "looking for each shard by itself");

@@ -250,5 +250,5 @@ async fn nobody_waits_for_the_bytes_of_tasks_that_were_dropped() {
     let pay = |bytes| healer.worker().pay(Urgency::Patient, bytes);
     pay(32 << 10).await;
     assert!(pay(1 << 30).now_or_never().is_none(), "it waits, and its caller's deadline passes");
-    tokio::time::timeout(support::PATIENCE, pay(1)).await.expect("within a second");
+    tokio::time::timeout(support::PATIENCE, pay(1)).await.expect("it waits for the first alone");
 }
