@@ -29,7 +29,7 @@ pub struct Pace {
     /// How long a node that is down is waited for before stripes that are not one failure from loss are rebuilt elsewhere.
     /// Default 5 min.
     pub repair_after: Duration,
-    /// Most bytes per second that one node writes for repair and moves; 0 is no limit. Default 0: it yields to clients.
+    /// Most bytes per second that one node reads and writes for repair and moves; 0 is no limit. Default 0: it yields to clients.
     pub repair_rate: u64,
     /// Most stripes that one node works on at once; up to eight small ones count as one. Default 16.
     pub repair_parallel: usize,
