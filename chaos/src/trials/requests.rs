@@ -22,6 +22,8 @@ use crate::{
 
 /// One operation that takes longer hangs: coordinators give up much earlier.
 const HANGS_AFTER: Duration = Duration::from_secs(60);
+/// How long a whole cluster may take to make a shard that a write has left out.
+const STRAGGLER_SECONDS: u32 = 15;
 /// Between two looks for disks that were struck.
 const LOOK_AFTER_ROT: Duration = Duration::from_millis(100);
 
@@ -77,8 +79,19 @@ pub(crate) async fn verify_all(work: &Arc<Work>, reader: &Coordinator) {
     for live in work.model(|model| model.must_live()) {
         let (key, version) = (live.key, live.acked.version);
         // How it is kept now, and where.
-        let now = work.cluster.newest().and_then(|replica| kept(replica.as_ref(), &live));
-        let Some(sealed) = now else { return work.violation(format!("key {key} has lost its record")) };
+        let now = || work.cluster.newest().and_then(|replica| kept(replica.as_ref(), &live));
+        // Re-encoding goes on after the cluster was whole. As any write, it may be sealed without a shard whose holder was slow.
+        let awaits_repair = |SealedInstance { seal, .. }: SealedInstance| {
+            let lacks = seal.stripes.iter().any(|stripe| (stripe.persisted.count_ones() as usize) < seal.code.total());
+            lacks && seal.instance != live.acked.seal.instance
+        };
+        for _ in 0..STRAGGLER_SECONDS {
+            if !now().is_some_and(awaits_repair) {
+                break;
+            }
+            work.cluster.sim.wait(Duration::from_secs(1)).await;
+        }
+        let Some(sealed) = now() else { return work.violation(format!("key {key} has lost its record")) };
         for what in unproven(reader, &sealed).await {
             work.violation(format!("version {version} of key {key}: {what}"));
         }
