@@ -63,7 +63,7 @@ pub enum Command {
     Report(Report),
     /// Measure the emulated networks on this machine: what goes through, and what a word takes.
     Networks,
-    /// Measure writes and reads with 0, 20, 50 and 100 ms between sites. Takes four minutes.
+    /// Measure writes, reads and a rebuild with 0, 20, 50 and 100 ms between sites. Takes four minutes.
     Distance,
     /// Send back what comes in at an address; for `networks` and for tests.
     #[command(hide = true)]
