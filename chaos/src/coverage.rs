@@ -76,7 +76,7 @@ const EXCUSED_SEEDS_MAX: u64 = 10;
 const RARE: &str = "too rare for 1,000 seeds as far as is known; ask for it as soon as larger runs have met it";
 
 /// Why marks are not asked for that no fault of the simulator leads to.
-const TRIED: &str = "no machine moves or is set back here: node/consensus/tests/noticed.rs does that";
+const TRIED: &str = "no machine moves or is set back here: node/consensus/tests/integration/noticed.rs does that";
 
 /// Marks that need not be met, and why.
 pub const EXCUSED: &[(&str, &str)] = &[

@@ -1,7 +1,7 @@
 //! What is written from the table of metrics, and whether alerts and dashboards agree with it.
 //!
 //! **Invariants.** Every metric that an alert or a dashboard names is in the table; that the table tells the truth is shown by
-//! `tests/tests/metrics.rs` with running nodes. Every alert has its page and its test.
+//! `tests/tests/integration/metrics.rs` with running nodes. Every alert has its page and its test.
 
 use std::{
     collections::BTreeSet,

@@ -1,6 +1,6 @@
 //! Several Raft groups behind one door, by study: the seam for catalogs beyond one group (`docs/adr/0006-groups-by-study.md`).
 //!
-//! No program makes a router yet. The simulator runs two groups behind one: `chaos/tests/groups.rs`.
+//! No program makes a router yet. The simulator runs two groups behind one: `chaos/tests/integration/groups.rs`.
 //!
 //! **Invariants.** All keys of a study, or of a bucket, have one slot, and a slot has one group. So no change needs two groups. The
 //! slot follows from names alone, for ever. An index of the log means something in its own group only.

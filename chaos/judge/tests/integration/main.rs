@@ -1,0 +1,6 @@
+//! Integration tests of `pacsvault-judge`.
+
+mod bad;
+mod common;
+mod lines;
+mod orders;

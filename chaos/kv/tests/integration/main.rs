@@ -1,0 +1,3 @@
+//! Integration tests of `pacsvault-simkv`.
+
+mod simkv;

@@ -1,0 +1,4 @@
+//! Integration tests of `pacsvault-backup`.
+
+mod paths;
+mod retention;

@@ -1,0 +1,4 @@
+//! Integration tests of `pacsvault-cli`.
+
+mod admin;
+mod cli;

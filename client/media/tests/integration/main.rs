@@ -1,0 +1,3 @@
+//! Integration tests of `pacsvault-media`.
+
+mod hostile_media;

@@ -1,0 +1,3 @@
+//! Integration tests of `pacsvault-client`.
+
+mod via_node;

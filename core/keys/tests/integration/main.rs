@@ -1,0 +1,4 @@
+//! Integration tests of `pacsvault-keys`.
+
+mod providers;
+mod vectors;

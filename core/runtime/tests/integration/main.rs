@@ -1,0 +1,3 @@
+//! Integration tests of `pacsvault-runtime`.
+
+mod inject;

@@ -1,0 +1,4 @@
+//! Integration tests of `pacsvault-security`.
+
+mod crash_points;
+mod trust;

@@ -1,0 +1,8 @@
+//! Integration tests of `pacsvault-transport`.
+
+mod archive;
+mod budgets;
+mod calls;
+mod healing;
+mod support;
+mod trust;

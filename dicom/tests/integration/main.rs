@@ -1,0 +1,5 @@
+//! Integration tests of `pacsvault-dicom`.
+
+mod bounds;
+mod cases;
+mod odd;

@@ -1,0 +1,3 @@
+//! Integration tests of `pacsvault-gateway`.
+
+mod zip;

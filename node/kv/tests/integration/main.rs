@@ -1,0 +1,5 @@
+//! Integration tests of `pacsvault-kv`.
+
+mod crash_points;
+mod differential;
+mod kill;

@@ -1,0 +1,6 @@
+//! Integration tests of `pacsvault-service`.
+
+mod founding;
+mod scrub;
+mod support;
+mod sweep;

@@ -1,0 +1,3 @@
+//! Integration tests of `pacsvault-node`.
+
+mod storage_suite;
