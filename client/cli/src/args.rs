@@ -3,6 +3,7 @@
 pub mod backup;
 pub mod buckets;
 mod content;
+pub mod dev;
 pub mod govern;
 mod healing;
 mod keys;
@@ -41,7 +42,10 @@ $PACSVAULT_CONFIG, else ./pacsvault.toml, else ~/.config/pacsvault/config.toml:
   keyring = \"pki/keyring.toml\"     # found by itself beside ca.pem; a gateway needs it, or --via-node
   site = \"east\"                     # read here first
 
+If none of these is set and `pacsvault dev` is running, commands use the development cluster.
+
 Examples:
+  pacsvault dev                     start a local cluster to try things out
   pacsvault status                  who is there, who leads, how full, how far from loss
   pacsvault put ./study             store all DICOM files of a folder
   pacsvault ls                      the studies
@@ -110,6 +114,9 @@ pub struct Global {
 /// What to do.
 #[derive(Debug, Subcommand)]
 pub enum Command {
+    /// Run a three-site cluster with a gateway on this machine, for evaluation and development
+    #[command(after_help = dev::AFTER_HELP)]
+    Dev(dev::Dev),
     /// Make a development certificate authority and certificates
     #[command(subcommand)]
     Pki(Pki),

@@ -10,6 +10,7 @@ mod backup;
 mod bench;
 mod bundle;
 mod correct;
+mod dev;
 mod drain;
 mod explain;
 mod failure;
@@ -69,7 +70,7 @@ pub struct Context {
 }
 
 impl Context {
-    /// Flags, environment and file.
+    /// Returns the connection settings from flags, the environment, a file, or else a running development cluster.
     fn settings(&self) -> Result<Settings, Failure> {
         let global = &self.global;
         let flags = Settings {
@@ -83,7 +84,7 @@ impl Context {
             via_node: global.via_node.then_some(true),
             source: None,
         };
-        Ok(flags.gather(global.config.as_deref())?)
+        dev::apply_fallback(flags.gather(global.config.as_deref())?, global.config.as_deref())
     }
 
     /// The same without an own site from the flags.
@@ -172,6 +173,7 @@ fn main() -> ExitCode {
 async fn run(context: &Context, command: Command) -> Result<(), Failure> {
     outlive_file_limits();
     match command {
+        Command::Dev(args) => dev::run(context, args).await,
         Command::Pki(command) => offline::pki(context, command),
         Command::Key(command) => keys::run(context, command).await,
         Command::Cluster(command) => admin::run(context, command).await,

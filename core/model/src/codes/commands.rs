@@ -204,6 +204,34 @@ pub(super) const CODES: &[Code] = &[
         not_to_do: &["Believe nothing that the file says."],
     },
     Code {
+        name: "PV-DEV-CLUSTER",
+        title: "the development cluster is not available",
+        told: &[Exit(1)],
+        said_by: "command line",
+        meaning: "`pacsvault dev` could not start a development cluster, or one of its subcommands could not reach or control a
+            running one. The message gives the cause.",
+        effect: "Data that is already stored in the data directory is not affected.",
+        to_do: &[
+            "If a process failed to start, read its log in the `logs` directory of the data directory.",
+            "Check that `pacsvault-node` and `pacsvault-gateway` are in the same directory as `pacsvault`, or on the `PATH`.",
+            "If several development clusters are running, select one with `--data-dir`.",
+        ],
+        not_to_do: &[],
+    },
+    Code {
+        name: "PV-PORT-IN-USE",
+        title: "a port is already in use",
+        told: &[Exit(1)],
+        said_by: "command line",
+        meaning: "`pacsvault dev` needs 16 consecutive TCP ports on 127.0.0.1, and another process is listening on one of them.",
+        effect: "The development cluster was not started.",
+        to_do: &[
+            "Stop the other process. `ss -ltnp` shows which process is listening on each port.",
+            "Alternatively, choose another range of ports with `--base-port`.",
+        ],
+        not_to_do: &[],
+    },
+    Code {
         name: "PV-SYSTEM",
         title: "this machine refused",
         told: &[Exit(1)],

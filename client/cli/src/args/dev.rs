@@ -1,0 +1,69 @@
+//! Arguments of `pacsvault dev`.
+
+use std::{path::PathBuf, time::Duration};
+
+use clap::{Args, Subcommand};
+
+use super::values::parse_span;
+
+pub const AFTER_HELP: &str = "\
+The cluster has three sites (a, b and c) with two nodes each (a1, a2, b1, ...) and one gateway. It listens on
+127.0.0.1 only and runs until you press Ctrl-C. All nodes share one machine, so do not store real patient data.
+
+While it runs, other pacsvault commands use it unless you have configured another cluster.
+
+Examples:
+  pacsvault dev                       Start a cluster whose data is deleted when it stops
+  pacsvault dev --data-dir ./cluster  Keep the data, or restart the cluster in that directory
+  pacsvault dev --base-port 21000     Use ports 21000 to 21015
+  pacsvault dev restart b             In another terminal: simulate a 30-second outage of site b";
+
+#[derive(Debug, Args)]
+pub struct Dev {
+    /// Directory that keeps the cluster across restarts. With a subcommand, selects the running cluster to control
+    /// [default: a temporary directory]
+    #[arg(long, global = true, value_name = "DIR")]
+    pub data_dir: Option<PathBuf>,
+    /// First of the 16 consecutive ports that the cluster listens on [default: 11112, or the port that the data
+    /// directory was created with]
+    #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1024..=65520))]
+    pub base_port: Option<u16>,
+    #[command(subcommand)]
+    pub command: Option<DevCommand>,
+}
+
+#[derive(Debug, Subcommand)]
+pub enum DevCommand {
+    /// Show the addresses, example commands and processes of the running cluster
+    #[command(after_help = "Examples:\n  pacsvault dev info\n  pacsvault dev info --json | jq -r .dicomweb_url")]
+    Info,
+    /// Simulate a failure by killing the processes of a site or node with SIGKILL
+    #[command(
+        after_help = "Examples:\n  pacsvault dev stop b           Kill both nodes of site b\n  pacsvault dev stop c2 --wipe   Kill node c2 and delete its data"
+    )]
+    Stop {
+        /// A site (a, b or c), a node (such as a1), or `gateway`
+        target: String,
+        /// Also delete the node's data, to simulate its permanent loss. Applies to a single node only
+        #[arg(long)]
+        wipe: bool,
+    },
+    /// Start a site or node that was stopped
+    #[command(after_help = "Example:\n  pacsvault dev start b")]
+    Start {
+        /// A site (a, b or c), a node (such as a1), or `gateway`
+        target: String,
+    },
+    /// Kill a site or node, wait, and start it again
+    #[command(after_help = "Examples:\n  pacsvault dev restart b\n  pacsvault dev restart a1 --down-for 5s")]
+    Restart {
+        /// A site (a, b or c), a node (such as a1), or `gateway`
+        target: String,
+        /// Duration of the outage. Ctrl-C ends the outage early
+        #[arg(long, value_name = "TIME", default_value = "30s", value_parser = parse_span)]
+        down_for: Duration,
+    },
+    /// Shut down the whole cluster, as Ctrl-C does
+    #[command(after_help = "Example:\n  pacsvault dev shutdown")]
+    Shutdown,
+}

@@ -1,0 +1,269 @@
+//! The foreground process of `pacsvault dev`: starts the cluster, serves control requests, and shuts the cluster down.
+
+use std::{
+    fs,
+    path::Path,
+    time::{Duration, Instant},
+};
+
+use tokio::{
+    net::{UnixListener, UnixStream},
+    signal::unix::{Signal, SignalKind, signal},
+    time::{sleep, timeout},
+};
+
+use super::{
+    control::{self, Request, Response},
+    directory::{self, DataDirectory, GATEWAY_CLIENT_CONFIG, OPERATOR_CONFIG},
+    failure,
+    info::{AccessKey, ClusterInfo, Dicom, ProcessInfo, S3},
+    processes::{Processes, describe_log, run_cli},
+    readiness::{self, POLL_INTERVAL},
+    topology::{self, AE_TITLE, GATEWAY, NODES, Ports},
+};
+use crate::{Context, failure::Failure, output::remark};
+
+/// How long each phase of the startup may take. A phase normally takes a few seconds.
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(90);
+/// How long a restarted cluster waits for all nodes. It then starts without those that were wiped or removed.
+const RESTART_GRACE_PERIOD: Duration = Duration::from_secs(10);
+/// How long a control client has to send its request or to receive the response.
+const CLIENT_TIMEOUT: Duration = Duration::from_secs(2);
+const ACCESS_KEY_FILE: &str = "s3-access-key.json";
+
+/// Runs a development cluster until it receives a termination signal or a shutdown request.
+pub async fn run(context: &Context, data_dir: Option<&Path>, base_port: Option<u16>) -> Result<(), Failure> {
+    let mut signals = TerminationSignals::install()?;
+    let processes = Processes::new()?;
+    let directory = DataDirectory::open(data_dir)?;
+    let ports = directory.select_ports(base_port)?;
+    let mut supervisor = Supervisor { processes, directory, ports };
+
+    remark("Starting a development cluster with three sites...");
+    let outcome = tokio::select! {
+        outcome = supervisor.start_and_serve(context) => outcome.map(Some),
+        () = signals.received() => Ok(None),
+    };
+    if outcome.is_ok() {
+        remark("Stopping the development cluster...");
+    }
+    supervisor.processes.shut_down().await;
+    // Release the directory first, so that the client of a shutdown request can start the cluster again immediately.
+    drop(supervisor);
+    if let Some(mut request) = outcome? {
+        respond(&mut request.client, &Ok(request.info)).await;
+    }
+    Ok(())
+}
+
+/// The processes are declared first so that they are killed before a temporary directory is deleted.
+struct Supervisor {
+    processes: Processes,
+    directory: DataDirectory,
+    ports: Ports,
+}
+
+/// A shutdown request that is answered when the shutdown is complete.
+struct PendingShutdown {
+    client: UnixStream,
+    info: ClusterInfo,
+}
+
+impl Supervisor {
+    async fn start_and_serve(&mut self, context: &Context) -> Result<PendingShutdown, Failure> {
+        let started_at = Instant::now();
+        self.directory.prepare(self.ports).await?;
+        self.start_nodes().await?;
+        let access_key = self.load_or_create_access_key().await?;
+        self.start_gateway().await?;
+
+        let listener = control::listen(self.directory.path())?;
+        control::claim_default(self.directory.path());
+        super::print_info(context, &self.info(&access_key), |summary| {
+            format!(
+                "The cluster is ready after {:.1} s. It runs on one machine, so do not store real patient data in it.\n\n\
+                 {summary}\n\nPress Ctrl-C to stop the cluster.",
+                started_at.elapsed().as_secs_f64()
+            )
+        });
+        self.serve(&listener, &access_key).await
+    }
+
+    async fn start_nodes(&mut self) -> Result<(), Failure> {
+        // The access key is created last, so its presence shows that the cluster has been initialized before.
+        let is_restart = self.directory.path().join(ACCESS_KEY_FILE).exists();
+        for node in NODES {
+            self.processes.start(node, &self.directory)?;
+        }
+        let client = readiness::connect(self.directory.path())?;
+        let started_at = Instant::now();
+        let mut is_initialized = is_restart;
+        loop {
+            for report in self.exit_reports() {
+                let running = NODES.into_iter().filter(|node| self.processes.pid(node).is_some()).count();
+                if !is_restart || running <= topology::VOTER_COUNT / 2 {
+                    return Err(failure(format!("cannot start the development cluster: {report}")));
+                }
+                remark(format!("warning: {report}"));
+            }
+            let statuses = readiness::node_statuses(&client).await;
+            if !is_initialized && statuses.len() == NODES.len() {
+                run_cli(self.directory.path(), ["cluster", "init", "--once", "--sites", "2,2,2"]).await?;
+                is_initialized = true;
+            }
+            if readiness::is_fully_available(&client, &statuses).await {
+                return Ok(());
+            }
+            let has_leader = statuses.iter().any(|status| status.leader.is_some());
+            if is_restart && has_leader && started_at.elapsed() > RESTART_GRACE_PERIOD {
+                remark("warning: some nodes are not available. Run `pacsvault status` for details.");
+                return Ok(());
+            }
+            self.pause_or_time_out(started_at, NODES[0]).await?;
+        }
+    }
+
+    async fn start_gateway(&mut self) -> Result<(), Failure> {
+        self.processes.start(GATEWAY, &self.directory)?;
+        let started_at = Instant::now();
+        while !readiness::reports_ready(&self.ports.operations(GATEWAY)).await {
+            let reports = self.exit_reports().join(" ");
+            if self.processes.pid(GATEWAY).is_none() {
+                return Err(failure(format!("cannot start the development cluster: {reports}")));
+            }
+            if !reports.is_empty() {
+                remark(format!("warning: {reports}"));
+            }
+            self.pause_or_time_out(started_at, GATEWAY).await?;
+        }
+        Ok(())
+    }
+
+    async fn pause_or_time_out(&self, started_at: Instant, process: &str) -> Result<(), Failure> {
+        if started_at.elapsed() > STARTUP_TIMEOUT {
+            let log = describe_log(&self.directory.log(process));
+            let seconds = STARTUP_TIMEOUT.as_secs();
+            return Err(failure(format!("the development cluster was not ready after {seconds} s. {log}")));
+        }
+        sleep(POLL_INTERVAL).await;
+        Ok(())
+    }
+
+    async fn load_or_create_access_key(&self) -> Result<AccessKey, Failure> {
+        let data_dir = self.directory.path();
+        let path = data_dir.join(ACCESS_KEY_FILE);
+        if !path.exists() {
+            let json = match run_cli(data_dir, ["key-pair", "create", "dev", "--studies", "--json"]).await {
+                Ok(json) => json,
+                // An earlier start may have created the key and been interrupted before it saved the secret.
+                Err(failure) => run_cli(data_dir, ["key-pair", "rekey", "dev", "--json"]).await.map_err(|_| failure)?,
+            };
+            directory::write_private_file(&path, &json)?;
+        }
+        let load = || std::io::Result::Ok(serde_json::from_slice(&fs::read(&path)?)?);
+        load().map_err(|error| Failure::file("read", &path, &error).hint("delete the file to create a new secret"))
+    }
+
+    /// Serves control requests, one at a time, until one requests a shutdown.
+    async fn serve(&mut self, listener: &UnixListener, access_key: &AccessKey) -> Result<PendingShutdown, Failure> {
+        loop {
+            let connection = timeout(POLL_INTERVAL, listener.accept()).await;
+            for report in self.exit_reports() {
+                remark(format!("warning: {report}"));
+            }
+            let Ok(connection) = connection else { continue };
+            let (mut client, _) = connection.map_err(|error| failure(format!("the control socket failed: {error}")))?;
+            // Commands that only check whether the cluster is running disconnect without sending a request.
+            let Ok(Ok(request)) = timeout(CLIENT_TIMEOUT, control::receive(&mut client)).await else { continue };
+            let outcome = match request {
+                Request::Info => Ok(()),
+                Request::Stop { target, wipe } => self.stop(&target, wipe).await,
+                Request::Start { target } => self.start(&target),
+                Request::Shutdown => return Ok(PendingShutdown { client, info: self.info(access_key) }),
+            };
+            respond(&mut client, &outcome.map(|()| self.info(access_key)).map_err(|failure| failure.message)).await;
+        }
+    }
+
+    async fn stop(&mut self, target: &str, wipe: bool) -> Result<(), Failure> {
+        let names = topology::resolve_target(target)?;
+        self.processes.kill(&names).await;
+        remark(format!("Killed {}.", names.join(" and ")));
+        if wipe {
+            self.directory.wipe(target)?;
+        }
+        Ok(())
+    }
+
+    fn start(&mut self, target: &str) -> Result<(), Failure> {
+        let names = topology::resolve_target(target)?;
+        for name in &names {
+            self.processes.start(name, &self.directory)?;
+        }
+        remark(format!("Started {}.", names.join(" and ")));
+        Ok(())
+    }
+
+    /// Describes each process that has exited unexpectedly since the last call.
+    fn exit_reports(&mut self) -> Vec<String> {
+        let exited = self.processes.take_exited().into_iter();
+        exited
+            .map(|(name, status)| format!("{name} exited ({status}). {}", describe_log(&self.directory.log(name))))
+            .collect()
+    }
+
+    fn info(&self, access_key: &AccessKey) -> ClusterInfo {
+        let process_info = |name: &str| ProcessInfo {
+            name: name.to_owned(),
+            site: topology::site_of(name).map(str::to_owned),
+            pid: self.processes.pid(name),
+            grpc_address: self.ports.grpc(name),
+            operations_url: format!("http://{}", self.ports.operations(name)),
+            log: self.directory.log(name),
+        };
+        let running_node = NODES.into_iter().find(|node| self.processes.pid(node).is_some());
+        let data_dir = self.directory.path();
+        ClusterInfo {
+            data_dir: data_dir.to_owned(),
+            temporary: self.directory.is_temporary(),
+            config: data_dir.join(OPERATOR_CONFIG),
+            gateway_client_config: data_dir.join(GATEWAY_CLIENT_CONFIG),
+            dicom: Dicom { host: "127.0.0.1".to_owned(), port: self.ports.base, ae_title: AE_TITLE.to_owned() },
+            dicomweb_url: format!("http://{}/dicom-web", self.ports.web()),
+            study_browser_url: format!("http://{}", self.ports.web()),
+            s3: S3 { endpoint_url: format!("http://{}", self.ports.s3()), access_key: access_key.clone() },
+            console_url: running_node.map(|node| process_info(node).operations_url),
+            processes: NODES.into_iter().chain([GATEWAY]).map(process_info).collect(),
+        }
+    }
+}
+
+async fn respond(client: &mut UnixStream, response: &Response) {
+    // A client that has disconnected or stalled must not affect the cluster.
+    let _ = timeout(CLIENT_TIMEOUT, control::send(client, response)).await;
+}
+
+/// SIGINT, SIGTERM and SIGHUP.
+struct TerminationSignals(Vec<Signal>);
+
+impl TerminationSignals {
+    fn install() -> Result<Self, Failure> {
+        let mut kinds = vec![SignalKind::interrupt(), SignalKind::terminate()];
+        if !ignores_hangup() {
+            kinds.push(SignalKind::hangup());
+        }
+        let signals = kinds.into_iter().map(signal).collect::<Result<_, _>>();
+        signals.map(Self).map_err(|error| failure(format!("cannot install the signal handlers: {error}")))
+    }
+
+    async fn received(&mut self) {
+        futures::future::select_all(self.0.iter_mut().map(|signal| Box::pin(signal.recv()))).await;
+    }
+}
+
+/// Returns whether the process was started with SIGHUP ignored, as `nohup` does. SIGHUP is the lowest bit of the mask.
+fn ignores_hangup() -> bool {
+    let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let mask = status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok());
+    mask.is_some_and(|mask| mask & 1 == 1)
+}
