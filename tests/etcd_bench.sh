@@ -12,7 +12,7 @@ target=${CARGO_TARGET_DIR:-$PWD/target}
 for program in etcd etcdctl; do
     command -v "$program" >/dev/null || { echo "install it first: apt-get install etcd-server etcd-client" >&2; exit 1; }
 done
-cargo build --release --quiet --workspace --example etcd_bench --config profile.release.package.pacsvault-tests.opt-level=3
+cargo build --release --quiet --workspace --example etcd_bench
 [ -x "$target/release/pacsvault-node" ] && [ -x "$target/release/pacsvault" ] || {
     echo "build first: cargo build --release -p pacsvault-node -p pacsvault-cli" >&2; exit 1; }
 

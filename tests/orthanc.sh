@@ -2,8 +2,8 @@
 # Beside Orthanc, in one sitting: storing by C-STORE, metadata and one frame by DICOMweb.
 #
 #   apt-get install orthanc orthanc-dicomweb dcmtk
-#   cargo xtask demo --keep                            # then `export PACSVAULT_CONFIG=…` as it prints
-#   tests/orthanc.sh DICOM_PORT WEB_ADDRESS            # of the gateway, as it prints them
+#   pacsvault dev                                      # from a release build, in another terminal
+#   tests/orthanc.sh 11112 http://127.0.0.1:11113      # the DICOM port and the web address of the gateway
 set -euo pipefail
 port=$1 web=$2
 pacsvault=${PACSVAULT:-pacsvault}

@@ -13,7 +13,9 @@ use serde_json::Value;
 
 use crate::{
     beside::{self, Peer},
-    beside_s3, heal, setup, tools, watch,
+    beside_s3,
+    build::Build,
+    heal, setup, tools, watch,
 };
 
 /// What to measure.
@@ -68,16 +70,15 @@ pub fn run(options: &Options) -> anyhow::Result<()> {
         Some(Part::Growth { instances }) => return in_target("growth_bench", &[&instances.to_string()]),
         Some(Part::Cost) => return cost(),
         Some(Part::S3(options)) => {
-            tools::build()?;
+            Build::Benchmark.product()?;
             heading()?;
             return beside_s3::run(options);
         }
         None => {}
     }
-    tools::build()?;
+    Build::Benchmark.product()?;
     if !options.transfer_only && options.beside.is_none() {
-        // The whole workspace, for the same reason as in `tools::build`.
-        tools::cargo(&["build", "--release", "--workspace", "--examples"])?;
+        tools::run(Build::Benchmark.cargo("build").arg("--examples"))?;
     }
     heading()?;
     match options.beside {
@@ -114,7 +115,7 @@ fn heading() -> anyhow::Result<()> {
 
 /// A new cluster of three sites with so many nodes each.
 pub fn cluster(nodes: usize) -> anyhow::Result<Cluster> {
-    let mut cluster = Cluster::prepare(&tools::bin_dir(), &tools::target().join("bench"), 3, nodes)?;
+    let mut cluster = Cluster::prepare(&Build::Benchmark.bin_dir(), &tools::target().join("bench"), 3, nodes)?;
     cluster.start(|_| true)?;
     watch::form(&cluster)?;
     Ok(cluster)
@@ -122,14 +123,14 @@ pub fn cluster(nodes: usize) -> anyhow::Result<Cluster> {
 
 /// Builds an example, and lets it work in the target directory.
 fn in_target(name: &str, arguments: &[&str]) -> anyhow::Result<()> {
-    tools::cargo(&["build", "--release", "--workspace", "--example", name])?;
+    tools::run(Build::Benchmark.cargo("build").args(["--example", name]))?;
     heading()?;
     example(name, &[&[tools::target().display().to_string().as_str()], arguments].concat())
 }
 
 fn cost() -> anyhow::Result<()> {
     const IDLE_FOR: Duration = Duration::from_secs(20);
-    tools::build()?;
+    Build::Benchmark.product()?;
     heading()?;
     let cluster = cluster(2)?;
     let before = cluster.usage().0;
@@ -153,7 +154,7 @@ fn example(name: &str, arguments: &[&str]) -> anyhow::Result<()> {
 
 /// What the leader computes, and what many small shards cost a volume.
 fn plan() -> anyhow::Result<()> {
-    tools::cargo(&["build", "--release", "--workspace", "--examples"])?;
+    tools::run(Build::Benchmark.cargo("build").arg("--examples"))?;
     heading()?;
     println!("\n## planning, 10 million stripes");
     example("plan_bench", &[])?;

@@ -8,7 +8,7 @@ use std::{collections::BTreeMap, fs, path::Path, process::Command};
 
 use anyhow::{Context, bail, ensure};
 
-use crate::tools;
+use crate::{build::Build, tools};
 
 const PATCHES: &str = "chaos/bugs";
 /// Lets the other patches ask which of them is meant; no bug by itself.
@@ -39,14 +39,15 @@ pub fn simulate(arguments: &[String]) -> anyhow::Result<()> {
     let built = tools::target().join("bugs");
     let copy = built.join("tree");
     write_copy(&copy, &patched(&bugs)?)?;
-    let mut build = tools::cargo_command();
-    build.args(["build", "--release", "--workspace", "--bin", "pacsvault-sim", "--manifest-path"]);
+    let mut build = Build::Development.cargo("build");
+    build.args(["--bin", "pacsvault-sim", "--manifest-path"]);
     build.arg(copy.join("Cargo.toml")).env("PACSVAULT_BUGS", bugs.join(","));
     // Libraries of others that are compiled already are used here too. Programs go elsewhere, and our own crates are kept apart from
     // those of the tree by the version that the first patch gives to them.
     build.env("CARGO_BUILD_BUILD_DIR", tools::target()).env("CARGO_TARGET_DIR", &built);
     tools::run(&mut build)?;
-    tools::run(Command::new(built.join("release/pacsvault-sim")).args(arguments).current_dir(tools::root()))
+    let simulator = built.join(Build::Development.directory_name()).join("pacsvault-sim");
+    tools::run(Command::new(simulator).args(arguments).current_dir(tools::root()))
 }
 
 /// The names of all bugs, sorted.

@@ -2,12 +2,15 @@
 
 use clap::Args;
 
-use crate::{bugs, crash_points, errors, layers, manifests, observability, probes, setup, tools, units};
+use crate::{
+    bugs, build::Build, crash_points, errors, layers, manifests, observability, prerequisites, probes, setup, tools,
+    units,
+};
 
 /// How thoroughly to check.
 #[derive(Args)]
 pub struct CheckOptions {
-    /// Only what needs no compiler: layers, error codes, crash tags, alerts and dashboards, recovery marks, planted bugs, Kubernetes manifests. Seconds.
+    /// Run only the checks that take seconds, and omit rustfmt, cargo-deny and Clippy
     #[arg(long)]
     pure: bool,
 }
@@ -16,7 +19,7 @@ pub struct CheckOptions {
 pub fn run(options: &CheckOptions) -> anyhow::Result<()> {
     if !options.pure {
         setup::run()?;
-        tools::cargo(&["fmt", "--all", "--check"])?;
+        tools::run(tools::cargo_command().args(["fmt", "--all", "--check"]))?;
     }
     layers::run()?;
     errors::check()?;
@@ -29,5 +32,9 @@ pub fn run(options: &CheckOptions) -> anyhow::Result<()> {
     if options.pure {
         return Ok(());
     }
-    tools::cargo(&["clippy", "--release", "--workspace", "--all-targets", "--", "--deny", "warnings"])
+    if prerequisites::CARGO_DENY.provide_or_skip("the check of licenses, banned crates and sources")? {
+        let mut deny = tools::command("cargo-deny");
+        tools::run(deny.args(["--locked", "check", "licenses", "bans", "sources"]).current_dir(tools::root()))?;
+    }
+    tools::run(Build::Development.cargo("clippy").args(["--all-targets", "--", "--deny", "warnings"]))
 }

@@ -8,7 +8,7 @@ use std::{
     fs,
     io::{BufRead, BufReader, Write},
     path::{Path, PathBuf},
-    process::{Child, ChildStdin, ChildStdout, Command, Stdio},
+    process::{Child, ChildStdin, ChildStdout, Stdio},
     thread,
     time::{Duration, Instant},
 };
@@ -19,7 +19,7 @@ use clap::Args;
 use pacsvault_harness::{Cluster, Gateway};
 use serde_json::{Value, json};
 
-use crate::{setup, tools, watch};
+use crate::{build::Build, prerequisites, setup, tools, watch};
 
 /// How long a page may take to show something: a site must fall silent and be told to be down.
 const SHOWN_WITHIN: Duration = Duration::from_secs(60);
@@ -37,25 +37,15 @@ pub struct Options {
     pictures: bool,
 }
 
-/// A browser on this machine.
-pub fn browser() -> Option<&'static str> {
-    ["chromium", "chromium-browser", "google-chrome"].into_iter().find(|name| tools::on_path(name))
-}
-
-/// Runs it, or says why not.
+/// Runs the browser tests.
 pub fn run(options: &Options) -> anyhow::Result<()> {
-    if browser().is_none() {
-        setup::CHROMIUM.provide();
-    }
-    let Some(program) = browser() else {
-        println!(
-            "SKIPPED: no Chromium on this machine: apt-get install --no-install-recommends chromium fonts-dejavu-core"
-        );
+    if !prerequisites::CHROMIUM.provide_or_skip("the browser tests")? {
         return Ok(());
-    };
-    tools::build()?;
+    }
+    setup::run()?;
+    Build::Development.product()?;
     let dir = tools::target().join("console");
-    let mut cluster = Cluster::prepare(&tools::bin_dir(), &dir, 3, 2)?;
+    let mut cluster = Cluster::prepare(&Build::Development.bin_dir(), &dir, 3, 2)?;
     cluster.start(|_| true)?;
     watch::form(&cluster)?;
     let study = dir.join("study");
@@ -65,7 +55,7 @@ pub fn run(options: &Options) -> anyhow::Result<()> {
     tools::output(cluster.client().arg("put").arg(&study))?;
     // Of a node that stays: site b falls silent later.
     let ops = cluster.nodes.iter().find(|node| node.site == "a").context("three sites")?.ops.clone();
-    let mut browser = Browser::start(program, &dir, &ops)?;
+    let mut browser = Browser::start(&dir, &ops)?;
     let pictures = options.pictures.then(|| tools::root().join("docs/images"));
     look(&mut browser, &mut cluster, pictures.as_deref())?;
     browse(&mut browser, &cluster, pictures.as_deref())?;
@@ -207,13 +197,14 @@ struct Browser {
 }
 
 impl Browser {
-    fn start(program: &str, dir: &Path, address: &str) -> anyhow::Result<Self> {
+    fn start(dir: &Path, address: &str) -> anyhow::Result<Self> {
         let log = dir.join("chromium.log");
-        let mut command = Command::new("sh");
-        command.args(["-c", ON_PIPES]).arg(&log).arg(program);
+        let mut command = tools::command("sh");
+        command.args(["-c", ON_PIPES]).arg(&log).arg("chromium");
         command.args(["--headless=new", "--remote-debugging-pipe", "--disable-gpu", "--hide-scrollbars"]);
         // Only this machine's own pages are shown; in a container its sandbox cannot be made.
         command.args(["--no-sandbox", "--disable-dev-shm-usage", "--no-first-run"]);
+        command.args(["--disable-background-networking", "--disable-component-update", "--disable-sync"]);
         command.arg(format!("--user-data-dir={}", dir.join("chromium").display()));
         let mut process = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
         let input = process.stdin.take().context("a pipe")?;

@@ -16,7 +16,7 @@ use std::{
 use anyhow::{Context, ensure};
 use serde_json::Value;
 
-use crate::tools;
+use crate::{build::Build, prerequisites, tools};
 
 const SITES: [&str; 3] = ["a", "b", "c"];
 const NODES_PER_SITE: usize = 2;
@@ -95,8 +95,7 @@ fn clean(nodes: &[Node]) {
 /// Stores, cuts off a site, reads, and lets the site return.
 pub fn run() -> anyhow::Result<()> {
     if let Err(why) = try_one() {
-        println!("SKIPPED the test of the image: podman cannot run containers here: {why:#}");
-        return Ok(());
+        return prerequisites::skip("the image test", &format!("podman cannot run containers here: {why:#}"));
     }
     let began = Instant::now();
     let told = |what: &str| println!("{:6.1} s  {what}", began.elapsed().as_secs_f64());
@@ -157,7 +156,7 @@ impl Sites {
 
     /// Writes what `pki secrets` prints as Kubernetes mounts it: a folder for each Secret.
     fn certify(&self) -> anyhow::Result<()> {
-        let mut command = Command::new(tools::bin_dir().join("pacsvault"));
+        let mut command = Command::new(Build::Distribution.bin_dir().join("pacsvault"));
         command.args(["pki", "secrets", "--nodes", "a=2,b=2,c=2"]).arg(self.dir.join("pki"));
         let list: Value = serde_json::from_str(&tools::output(&mut command)?)?;
         for secret in list["items"].as_array().into_iter().flatten().filter(|item| item["kind"] == "Secret") {
@@ -202,7 +201,7 @@ impl Sites {
     /// `pacsvault` on this machine, which reaches all three networks.
     fn client(&self, role: &str) -> Command {
         let files = self.dir.join(format!("pacsvault-{role}"));
-        let mut command = Command::new(tools::bin_dir().join("pacsvault"));
+        let mut command = Command::new(Build::Distribution.bin_dir().join("pacsvault"));
         command.env("PACSVAULT_ENDPOINTS", self.endpoints());
         for (variable, name) in
             [("PACSVAULT_CA", "ca.pem"), ("PACSVAULT_CERT", "cert.pem"), ("PACSVAULT_KEY", "key.pem")]

@@ -4,7 +4,7 @@
 
 use std::{collections::BTreeSet, fmt::Write, fs};
 
-use crate::tools;
+use crate::{prerequisites, tools};
 
 const PAGE: &str = "docs/controls.md";
 
@@ -69,7 +69,7 @@ const CONTROLS: &[(&str, &str, &[&str])] = &[
 
 fn page(proven: &BTreeSet<String>) -> String {
     let mut page = "# Controls\n\nWhich feature serves which requirement, and which tests show that feature. `cargo xtask test` writes this page: \
-                    a test that fails, or is left\nout, turns its lines to \"no\".\n\n**This does not say that any installation is compliant.** That \
+                    a row says \"no\" unless all of its tests\nran and passed.\n\n**This does not say that any installation is compliant.** That \
                     depends on its configuration, its people and its law.\n\n| requirement | feature | tests | shown |\n|---|---|---|---|\n"
         .to_owned();
     for (requirement, feature, tests) in CONTROLS {
@@ -82,9 +82,13 @@ fn page(proven: &BTreeSet<String>) -> String {
 }
 
 /// Writes the page for a run in which these tests have passed.
-pub fn write(proven: &BTreeSet<String>) -> anyhow::Result<()> {
-    let (path, page) = (tools::root().join(PAGE), page(proven));
+pub fn write(passed_tests: &[String]) -> anyhow::Result<()> {
+    let names = passed_tests.iter().filter_map(|test| test.rsplit("::").next()).map(str::to_owned).collect();
+    let path = tools::root().join(PAGE);
+    let page = page(&names);
     if fs::read_to_string(&path).ok().as_ref() != Some(&page) {
+        // In CI a stale page means that a cited test was renamed or removed.
+        anyhow::ensure!(!prerequisites::skips_are_errors(), "{PAGE} is out of date: run `cargo xtask test`");
         fs::write(path, page)?;
         eprintln!("{PAGE} has changed");
     }

@@ -1,434 +1,347 @@
-//! The main job, for real: six node processes in three sites on loopback, a study stored, the leader's whole site killed,
-//! every byte read back; the site returns, then a node burns for good, and the cluster makes itself whole again each time. At
-//! last a site dies once more, and a scanner does not notice.
+//! The demo: stores studies in a `pacsvault dev` cluster, kills a site, destroys a node, and verifies after each step
+//! that every acknowledged file can be read back unchanged. It uses only commands that a user can run.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs,
-    io::{BufRead, BufReader, Write},
     path::{Path, PathBuf},
-    process::{Child, ChildStdout, Command, Stdio},
+    process::{Child, Stdio},
+    thread,
     time::{Duration, Instant},
 };
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, bail, ensure};
 use clap::Args;
-use pacsvault_harness::{Cluster, Gateway, free_ports};
+use pacsvault_harness::{DEV_PORT_COUNT, DevCluster, free_ports};
 use serde_json::Value;
 
-use crate::{console, setup, tools, watch};
+use crate::{build::Build, prerequisites, setup, tools, watch};
 
-/// How long healing may take; it takes seconds.
-const HEALED_WITHIN: Duration = Duration::from_secs(120);
+/// The limit for each wait. Failover and repair normally take seconds.
+const TIMEOUT: Duration = Duration::from_secs(180);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// How long the availability probe runs before and after a site failure.
+const PROBE_MARGIN: Duration = Duration::from_secs(2);
+/// The cluster's data directory within the demo's directory.
+const DATA_DIR: &str = "cluster";
 
-/// What to show.
 #[derive(Args)]
 pub struct Options {
-    /// A folder of DICOM Part 10 files to store, of one study or several; a synthetic CT study when absent.
+    /// Directory of DICOM Part 10 files to store [default: a synthetic CT study]
     #[arg(long, value_name = "DIR")]
     study: Option<PathBuf>,
-    /// Slices of the synthetic CT series, 512 KiB each.
-    #[arg(long, default_value_t = 240)]
+    /// Number of 512 KiB slices in the synthetic CT series
+    #[arg(long, default_value_t = 120)]
     slices: u32,
-    /// Frames of the synthetic multi-frame instance, 512 KiB each.
-    #[arg(long, default_value_t = 96)]
+    /// Number of 512 KiB frames in the synthetic multi-frame instance
+    #[arg(long, default_value_t = 48)]
     frames: u32,
-    /// Leave the cluster running and print how to talk to it.
-    #[arg(long)]
-    keep: bool,
-}
-
-struct Report {
-    began: Instant,
-    rows: Vec<(f64, String, String)>,
-}
-
-impl Report {
-    fn row(&mut self, what: impl Into<String>, result: impl Into<String>) {
-        let (what, result) = (what.into(), result.into());
-        let at = self.began.elapsed().as_secs_f64();
-        println!("  {at:6.1} s  {what:44} {result}");
-        self.rows.push((at, what, result));
-    }
 }
 
 /// Runs the demo.
 pub fn run(options: &Options) -> anyhow::Result<()> {
+    let own_study = options.study.as_deref().map(|study| {
+        study.canonicalize().with_context(|| format!("cannot open the study directory {}", study.display()))
+    });
+    let own_study = own_study.transpose()?;
     setup::run()?;
-    setup::DCMTK.provide();
-    tools::build()?;
-    let dir = tools::target().join("demo");
-    let mut report = Report { began: Instant::now(), rows: Vec::new() };
-    println!("\nA cluster of three sites with two nodes each, on this machine: {}", dir.display());
-    let mut cluster = Cluster::prepare(&tools::bin_dir(), &dir, 3, 2)?;
-    cluster.start(|_| true)?;
-    watch::form(&cluster)?;
-    report.row("6 nodes joined, voters spread", voters(&cluster)?);
+    let has_dcmtk = prerequisites::DCMTK.provide_or_skip("the DICOM step of the demo")?;
+    Build::Development.product()?;
+    let binary = std::path::absolute(Build::Development.bin_dir().join("pacsvault"))?;
+    let demo = Demo::start(&binary, &tools::target().join("demo"))?;
 
-    let study = match &options.study {
-        Some(study) => study.clone(),
-        None => sample(&cluster, "study-1", options.slices, options.frames, 1)?,
-    };
-    let first = put(&cluster, &study, "receipts-1")?;
-    ensure!(first.degraded == 0, "a healthy cluster stored {} files degraded", first.degraded);
-    report.row(format!("stored {}", first.shown()), first.claims());
-    show_receipt(&cluster, &first)?;
-
-    let (site, leader) = cluster.leader()?;
-    let mut probe = Probe::start(&cluster)?;
-    std::thread::sleep(Duration::from_secs(2));
-    let killed = cluster.kill(|node| node.site == site)?;
-    report.row(format!("kill -9 {}", killed.join(" and ")), format!("site {site} is gone, with the leader {leader}"));
-    let identical = read_back(&cluster, &first, "read-1")?;
-    report.row("read everything back without that site", format!("{identical} of {} files identical", first.count()));
-    std::thread::sleep(Duration::from_secs(2));
-    let gaps = probe.finish()?;
-    report.row("longest time without an acknowledged write", format!("{} ms", gaps["write_gap_ms"]));
-    report.row("longest time without a read", format!("{} ms", gaps["read_gap_ms"]));
-    ensure!(gaps["wrong_bytes"] == 0, "the probe read wrong bytes");
-
-    let second_study = sample(&cluster, "study-2", options.slices.min(40), 0, 2)?;
-    let second = put(&cluster, &second_study, "receipts-2")?;
-    ensure!(second.degraded == second.count(), "without a site every write must be called degraded");
-    report.row(format!("stored {} on two sites", second.shown()), format!("degraded: {}", second.claims()));
-    show_receipt(&cluster, &second)?;
-
-    let back = Instant::now();
-    cluster.start(|_| true)?;
-    cluster.wait_whole()?;
-    report.row(format!("site {site} is back"), voters(&cluster)?);
-    healed(&cluster, &second, back, &mut report)?;
-    let third_study = sample(&cluster, "study-3", options.slices.min(20), 0, 3)?;
-    let third = put_whole(&cluster, &third_study)?;
-    report.row(format!("stored {} on three sites", third.shown()), format!("again {}", third.claims()));
-    for (stored, folder) in [(&first, "read-2"), (&second, "read-3"), (&third, "read-4")] {
-        read_back(&cluster, stored, folder)?;
-    }
-    report.row("read everything again", "every byte identical");
-    let healing = burn(&mut cluster, &mut report)?;
-    for (stored, folder) in [(&first, "read-5"), (&second, "read-6"), (&third, "read-7")] {
-        read_back(&cluster, stored, folder)?;
-    }
-    report.row("read everything once more", "every byte identical");
-    let s3 = format!("127.0.0.1:{}", free_ports(1)?[0]);
-    let gateway = scan(&mut cluster, &s3, &mut report)?;
-    summary(&report, &gaps, &healing);
-    if options.keep {
-        cluster.start(|_| true)?;
-        explain(&cluster, &gateway, &s3)?;
-        gateway.keep();
-        cluster.keep();
-    }
-    Ok(())
-}
-
-/// What was stored degraded gets the contract it was denied, by itself; its receipt, signed anew, says so.
-fn healed(cluster: &Cluster, stored: &Stored, since: Instant, report: &mut Report) -> anyhow::Result<()> {
-    let took = watch::until_whole(cluster, since, HEALED_WITHIN, None)?;
-    let ((key, version), _) = stored.files.first_key_value().context("something was stored")?;
-    let receipt = cluster.dir.join("healed.receipt");
-    let mut command = cluster.client();
-    command.args(["receipt", "fetch", key, "--version", &version.to_string(), "--json", "--out"]).arg(&receipt);
-    let row: Value = serde_json::from_str(tools::output(&mut command)?.trim())?;
-    ensure!(row["degraded"] == false, "the receipt fetched again still says degraded: {row}");
-    let claims: Vec<&str> = row["survives"].as_array().into_iter().flatten().filter_map(Value::as_str).collect();
-    report.row(
-        "the degraded study is at full contract again",
-        format!("{:.1} s after the site's start; its receipt now: survives {}", took.as_secs_f64(), claims.join("; ")),
+    let study = own_study.map_or_else(|| demo.create_study(1, options.slices, options.frames), Ok)?;
+    let first = demo.store(&study)?;
+    ensure!(
+        first.degraded_count == 0,
+        "a healthy cluster stored {} files with reduced redundancy",
+        first.degraded_count
     );
+    demo.report(&format!("Stored {}", first.describe()));
+    demo.show_receipt(&first)?;
+
+    let second = demo.survive_site_outage(&first, options.slices.min(40))?;
+    let third = demo.store(&demo.create_study(3, options.slices.min(20), 0)?)?;
+    ensure!(third.degraded_count == 0, "writes still have reduced redundancy although the site is back");
+    demo.report(&format!("Stored {}", third.describe()));
+
+    demo.replace_lost_node()?;
+    for stored in [&first, &second, &third] {
+        demo.verify(stored)?;
+    }
+    demo.report("Read all studies again. Every byte is identical.");
+    if has_dcmtk {
+        demo.use_dicom_during_outage()?;
+    }
+
+    let data_dir = demo.directory.join(DATA_DIR);
+    ensure!(demo.cluster.signal_and_wait("INT")?.success(), "the cluster did not stop cleanly");
+    println!("\nThe demo passed: no acknowledged file was lost. To explore its cluster, run:\n");
+    println!("  export PATH={}:\"$PATH\"", tools::shell_quote(Build::Development.bin_dir()));
+    println!("  pacsvault dev --data-dir {}", tools::shell_quote(data_dir));
     Ok(())
 }
 
-/// A node burns: what it held is rebuilt on the others, it is retired, and its machine comes back empty as a new node. Says how
-/// fast.
-fn burn(cluster: &mut Cluster, report: &mut Report) -> anyhow::Result<String> {
-    let victim = watch::follower(cluster)?;
-    let id = watch::id(cluster, &victim)?;
-    cluster.kill(|node| node.name == victim)?;
-    cluster.wipe(&victim)?;
-    let began = Instant::now();
-    let bytes = watch::give_up(cluster, &victim)?;
-    report
-        .row(format!("kill -9 {victim}, disks wiped, given up"), format!("{} of shards are lost", watch::size(bytes)));
-    let took = watch::until_whole(cluster, began, HEALED_WITHIN, Some(&victim))?;
-    let healing = format!("{:.1} s, {:.0} MB/s", took.as_secs_f64(), watch::mb_per_second(bytes, took));
-    report.row("everything is at full contract again", format!("{healing} rebuilt on five nodes"));
-    watch::retire(cluster, &victim)?;
-    report.row(format!("node {victim} removed"), format!("its id {id} is never used again"));
-    let now = watch::rejoin(cluster, &victim, id)?;
-    report.row(format!("{victim} started again, empty"), format!("joined as a new node, id {now}"));
-    Ok(healing)
+struct Demo {
+    cluster: DevCluster,
+    directory: PathBuf,
+    started_at: Instant,
 }
 
-/// A scanner sends images through the DICOM gateway while a site is down. A workstation finds them, and a browser shows them.
-fn scan(cluster: &mut Cluster, s3: &str, report: &mut Report) -> anyhow::Result<Gateway> {
-    // The burnt node's place among the voters is taken by another one first.
-    cluster.wait_whole()?;
-    let (site, _) = cluster.leader()?;
-    let killed = cluster.kill(|node| node.site == site)?;
-    report.row(format!("kill -9 {}", killed.join(" and ")), format!("site {site} is gone again"));
-    let door = format!("[s3]\nlisten = \"{s3}\"\n");
-    let gateway = Gateway::start(cluster, "gateway", "others = [\"store\", \"query\"]", &door)?;
-    let address = ["-aec", "PACSVAULT", "127.0.0.1", &gateway.dicom.to_string()].map(str::to_owned);
-    if !tools::on_path("storescu") {
-        report.row("a scanner", "SKIPPED: `apt-get install dcmtk` brings one to try with");
-        return Ok(gateway);
+/// The files that one `pacsvault put` stored.
+#[derive(Default)]
+struct StoredFiles {
+    /// The original file of each key and version. Different content under the same UID becomes another version.
+    originals: BTreeMap<(String, u64), PathBuf>,
+    file_count: usize,
+    size_bytes: u64,
+    degraded_count: usize,
+    /// The distinct failures that the receipts say the files survive.
+    guarantees: BTreeSet<String>,
+    last_receipt: PathBuf,
+}
+
+impl StoredFiles {
+    fn describe(&self) -> String {
+        let guarantees = Vec::from_iter(self.guarantees.iter().map(String::as_str)).join(", or ");
+        format!("{} files ({}). They survive the loss of {guarantees}.", self.file_count, watch::size(self.size_bytes))
     }
-    let study = sample(cluster, "study-4", 9, 0, 4)?;
-    let mut scanner = Command::new("storescu");
-    tools::output(scanner.args(&address).arg("+sd").arg(&study))?;
-    report.row("a CT sends 9 slices with storescu", "all were stored");
-    let mut workstation = Command::new("findscu");
-    workstation.args(&address).args(["-S", "-k", "QueryRetrieveLevel=STUDY", "-k", "PatientID=PHANTOM-4"]);
-    let answer = workstation.args(["-k", "StudyInstanceUID", "-k", "NumberOfStudyRelatedInstances"]).output()?;
-    let text = String::from_utf8_lossy(&[answer.stdout, answer.stderr].concat()).into_owned();
-    let value = |name: &str| {
-        let line = text.lines().find(|line| line.ends_with(name))?;
-        Some(line.split(['[', ']']).nth(1)?.trim_matches([' ', '\0']).to_owned())
-    };
-    let uid = value("StudyInstanceUID").with_context(|| format!("findscu found nothing:\n{text}"))?;
-    let count = value("NumberOfStudyRelatedInstances").unwrap_or_default();
-    ensure!(count == "9", "findscu found {count} images, not 9");
-    report.row("a workstation asks with findscu", format!("study {uid}, {count} images"));
-    let page = format!("{}/#{uid}", gateway.web);
-    if let Some(browser) = console::browser() {
-        let picture = cluster.dir.join("study.png");
-        let mut command = Command::new(browser);
-        command.args([
-            "--headless=new",
-            "--no-sandbox",
-            "--disable-gpu",
-            "--disable-dev-shm-usage",
-            "--hide-scrollbars",
-        ]);
-        command.args(["--window-size=1280,860", "--virtual-time-budget=10000"]);
-        command.arg(format!("--user-data-dir={}", cluster.dir.join("chromium").display()));
-        tools::output(command.arg(format!("--screenshot={}", picture.display())).arg(&page))?;
-        report.row("a browser shows the study", picture.display().to_string());
-    } else {
-        report.row("a browser would show the study", page);
-    }
-    Ok(gateway)
 }
 
-fn voters(cluster: &Cluster) -> anyhow::Result<String> {
-    let status = cluster.status()?;
-    let nodes = status["nodes"].as_array().cloned().unwrap_or_default();
-    let names: Vec<&str> = nodes
-        .iter()
-        .filter(|node| node["role"] == "voter" || node["role"] == "leader")
-        .filter_map(|node| node["name"].as_str())
-        .collect();
-    Ok(format!("voters {}, leader {}", names.join(" "), status["leader"].as_str().unwrap_or("unknown")))
-}
-
-fn sample(cluster: &Cluster, name: &str, slices: u32, frames: u32, seed: u64) -> anyhow::Result<PathBuf> {
-    let dir = cluster.dir.join(name);
-    let mut command = cluster.client();
-    command.arg("sample").arg(&dir);
-    command.args(["--slices", &slices.to_string(), "--frames", &frames.to_string(), "--seed", &seed.to_string()]);
-    tools::output(&mut command)?;
-    Ok(dir)
-}
-
-struct Stored {
-    /// Path on disk by key and version: the same UID with another content is another version.
-    files: BTreeMap<(String, u64), PathBuf>,
-    bytes: u64,
-    degraded: usize,
-    skipped: u64,
-    /// How many files survive what, by the words of their receipts.
-    survives: BTreeMap<String, usize>,
-    receipt: PathBuf,
-}
-
-impl Stored {
-    fn count(&self) -> usize {
-        self.survives.values().sum()
-    }
-
-    /// What was stored, in words.
-    fn shown(&self) -> String {
-        let skipped = if self.skipped > 0 { format!(" ({} skipped)", self.skipped) } else { String::new() };
-        format!("{} files, {}{skipped}", self.count(), watch::size(self.bytes))
-    }
-
-    /// What each file survives; every kind is told when they differ.
-    fn claims(&self) -> String {
-        if let [claim] = &self.survives.keys().collect::<Vec<_>>()[..] {
-            return format!("each survives {claim}");
+impl Demo {
+    fn start(binary: &Path, directory: &Path) -> anyhow::Result<Self> {
+        if directory.exists() {
+            let mut info = DevCluster::isolated_command(binary, directory);
+            let is_in_use = tools::output(info.args(["dev", "info", "--data-dir", DATA_DIR])).is_ok();
+            ensure!(!is_in_use, "a cluster is still running in {}; stop it first", directory.display());
+            fs::remove_dir_all(directory).with_context(|| format!("cannot delete {}", directory.display()))?;
         }
-        let parts: Vec<String> =
-            self.survives.iter().map(|(claim, files)| format!("{files} files survive {claim}")).collect();
-        parts.join(", ")
+        fs::create_dir_all(directory)?;
+        println!("\nThe files and logs of the demo are in {}\n", directory.display());
+        let started_at = Instant::now();
+        let base_port = free_ports(DEV_PORT_COUNT)?[0].to_string();
+        let cluster = DevCluster::start(binary, directory, &["--data-dir", DATA_DIR, "--base-port", &base_port])?;
+        let demo = Self { cluster, directory: directory.to_owned(), started_at };
+        demo.report("Started three sites with two nodes each, and a gateway, with `pacsvault dev`.");
+        Ok(demo)
     }
-}
 
-fn put(cluster: &Cluster, study: &Path, receipts: &str) -> anyhow::Result<Stored> {
-    let receipts = cluster.dir.join(receipts);
-    let mut command = cluster.client();
-    let output = command.arg("put").arg(study).arg("--json").arg("--receipts").arg(&receipts).output()?;
-    let mut stored = Stored {
-        files: BTreeMap::new(),
-        bytes: 0,
-        degraded: 0,
-        skipped: 0,
-        survives: BTreeMap::new(),
-        receipt: PathBuf::new(),
-    };
-    let mut refused = Vec::new();
-    for line in String::from_utf8_lossy(&output.stdout).lines() {
-        let row: Value = serde_json::from_str(line).with_context(|| format!("unexpected output: {line}"))?;
-        stored.skipped += row["summary"]["skipped"].as_u64().unwrap_or(0);
-        if let Some(message) = row["error"]["message"].as_str() {
-            refused.push(format!("{}: {message}", row["path"].as_str().unwrap_or_default()));
+    /// Kills the leader's site, reads and writes without it, and restarts it. Returns the files written meanwhile.
+    fn survive_site_outage(&self, earlier: &StoredFiles, slices: u32) -> anyhow::Result<StoredFiles> {
+        let probe = Probe::start(&self.cluster)?;
+        thread::sleep(PROBE_MARGIN);
+        let site = self.kill_leader_site()?;
+        self.verify(earlier)?;
+        self.report(&format!("Read all {} files without site {site}. Every byte is identical.", earlier.file_count));
+        thread::sleep(PROBE_MARGIN);
+        let gaps = probe.finish()?;
+        ensure!(gaps["wrong_bytes"] == 0, "the probe read incorrect data");
+        self.report(&format!(
+            "During the failover, writes paused for {} ms and reads for {} ms.",
+            gaps["write_gap_ms"], gaps["read_gap_ms"]
+        ));
+
+        let stored = self.store(&self.create_study(2, slices, 0)?)?;
+        ensure!(stored.degraded_count == stored.file_count, "writes during the outage were not reported as degraded");
+        self.report(&format!("Stored with reduced redundancy: {}", stored.describe()));
+
+        let restarted_at = Instant::now();
+        self.cluster.run(&["dev", "start", &site])?;
+        self.report(&format!("Restarted site {site}."));
+        self.wait_for_all_nodes()?;
+        let duration = watch::until_whole(&|| self.cluster.command(), restarted_at, TIMEOUT, None)?;
+        let ((key, version), _) = stored.originals.first_key_value().context("no file was stored")?;
+        let fetch = ["receipt", "fetch", key, "--version", &version.to_string(), "--json", "--out", "repaired.receipt"];
+        let receipt: Value = serde_json::from_str(&self.cluster.run(&fetch)?)?;
+        ensure!(receipt["degraded"] == false, "a new receipt still reports reduced redundancy: {receipt}");
+        self.report(&format!(
+            "Repair restored full redundancy after {:.1} s. The new files now survive the loss of {}.",
+            duration.as_secs_f64(),
+            guarantee(&receipt)?
+        ));
+        Ok(stored)
+    }
+
+    /// Destroys a node, waits until its shards are rebuilt on the others, and adds an empty node in its place.
+    fn replace_lost_node(&self) -> anyhow::Result<()> {
+        let node = if self.status()?["leader"] == "c2" { "c1" } else { "c2" };
+        self.cluster.run(&["dev", "stop", node, "--wipe"])?;
+        self.report(&format!("Killed node {node} and deleted its data."));
+        self.wait_until("the leader to notice the lost node", |status| {
+            nodes(status).any(|row| row["name"] == node && row["layout_state"] != "up")
+        })?;
+        let removed_at = Instant::now();
+        self.cluster.run(&["remove", node, "--gone", "--yes", "--wait"])?;
+        let duration = watch::until_whole(&|| self.cluster.command(), removed_at, TIMEOUT, None)?;
+        self.report(&format!("Removed the node. Its shards were rebuilt within {:.1} s.", duration.as_secs_f64()));
+        self.cluster.run(&["dev", "start", node])?;
+        self.wait_for_all_nodes()?;
+        self.report(&format!("Started an empty node {node}, which joined the cluster."));
+        Ok(())
+    }
+
+    /// Stores and finds a study with DCMTK while a site is down.
+    fn use_dicom_during_outage(&self) -> anyhow::Result<()> {
+        const SLICES: u32 = 9;
+        let study = self.create_study(4, SLICES, 0)?;
+        let site = self.kill_leader_site()?;
+        let port = self.cluster.info["dicom"]["port"].to_string();
+        let address = ["-aec", "PACSVAULT", "127.0.0.1", &port];
+        tools::output(tools::command("storescu").args(address).arg("+sd").arg(&study))?;
+        self.report(&format!("Sent {SLICES} CT slices with DCMTK's storescu while site {site} was down."));
+
+        let mut find = tools::command("findscu");
+        find.args(address).args(["-S", "-k", "QueryRetrieveLevel=STUDY", "-k", "PatientID=PHANTOM-4"]);
+        let output = find.args(["-k", "NumberOfStudyRelatedInstances"]).output()?;
+        let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+        let line = text.lines().rfind(|line| line.ends_with("NumberOfStudyRelatedInstances"));
+        let count = line.and_then(|line| line.split(['[', ']']).nth(1)?.trim_matches([' ', '\0']).parse().ok());
+        ensure!(count == Some(SLICES), "findscu did not find a study with {SLICES} instances:\n{text}");
+        self.report(&format!("Found the study and its {SLICES} instances with findscu."));
+        Ok(())
+    }
+
+    fn kill_leader_site(&self) -> anyhow::Result<String> {
+        let status = self.status()?;
+        let leader = nodes(&status).find(|row| row["role"] == "leader").context("the cluster has no leader")?;
+        let site = leader["site"].as_str().context("the leader has no site")?;
+        self.cluster.run(&["dev", "stop", site])?;
+        self.report(&format!("Killed site {site}, which contained the Raft leader, with SIGKILL."));
+        Ok(site.to_owned())
+    }
+
+    fn create_study(&self, seed: u32, slices: u32, frames: u32) -> anyhow::Result<PathBuf> {
+        let directory = self.directory.join(format!("study-{seed}"));
+        let mut command = self.cluster.command();
+        command.arg("sample").arg(&directory);
+        command.args(["--slices", &slices.to_string(), "--frames", &frames.to_string(), "--seed", &seed.to_string()]);
+        tools::output(&mut command)?;
+        Ok(directory)
+    }
+
+    fn store(&self, study: &Path) -> anyhow::Result<StoredFiles> {
+        let mut command = gateway_client(&self.cluster);
+        let output = command.arg("put").arg(study).args(["--json", "--receipts", "receipts"]).output()?;
+        let mut stored = StoredFiles::default();
+        let mut errors = vec![String::from_utf8_lossy(&output.stderr).trim().to_owned()];
+        for line in String::from_utf8_lossy(&output.stdout).lines() {
+            let row: Value = serde_json::from_str(line).with_context(|| format!("unexpected output: {line}"))?;
+            if let Some(message) = row["error"]["message"].as_str() {
+                errors.push(format!("{}: {message}", row["path"].as_str().unwrap_or_default()));
+            }
+            let Some((version, path)) = version_and_path(&row) else { continue };
+            stored.originals.insert(version, path.into());
+            stored.file_count += 1;
+            stored.size_bytes += row["size_bytes"].as_u64().unwrap_or(0);
+            stored.degraded_count += usize::from(row["degraded"] == true);
+            stored.guarantees.insert(guarantee(&row)?);
+            stored.last_receipt = row["receipt"].as_str().unwrap_or_default().into();
         }
-        let (Some(key), Some(path)) = (row["key"].as_str(), row["path"].as_str()) else { continue };
-        let version = row["version"].as_u64().with_context(|| format!("no version: {line}"))?;
-        stored.files.insert((key.to_owned(), version), path.into());
-        stored.bytes += row["size_bytes"].as_u64().unwrap_or(0);
-        stored.degraded += usize::from(row["degraded"] == true);
-        let claims: Vec<&str> = row["survives"].as_array().into_iter().flatten().filter_map(Value::as_str).collect();
-        ensure!(!claims.is_empty(), "a receipt that promises nothing: {line}");
-        *stored.survives.entry(claims.join("; ")).or_default() += 1;
-        stored.receipt = row["receipt"].as_str().unwrap_or_default().into();
+        let succeeded = output.status.success() && stored.file_count > 0;
+        ensure!(succeeded, "cannot store {}:\n{}", study.display(), errors.join("\n"));
+        Ok(stored)
     }
-    let words = String::from_utf8_lossy(&output.stderr);
-    ensure!(refused.is_empty(), "{} files were not stored:\n{}", refused.len(), refused.join("\n"));
-    ensure!(output.status.success(), "pacsvault put {}: {}\n{}", study.display(), output.status, words.trim());
-    ensure!(!stored.files.is_empty(), "nothing was stored from {}\n{}", study.display(), words.trim());
-    Ok(stored)
-}
 
-/// One try is right: a fresh process suspects no node, so it uses the site that is back at once.
-fn put_whole(cluster: &Cluster, study: &Path) -> anyhow::Result<Stored> {
-    let stored = put(cluster, study, "receipts-3")?;
-    ensure!(stored.degraded == 0, "{} files are still degraded although the site is back", stored.degraded);
-    Ok(stored)
-}
-
-fn show_receipt(cluster: &Cluster, stored: &Stored) -> anyhow::Result<()> {
-    let ca = cluster.dir.join("pki/ca.pem");
-    let mut command = cluster.client();
-    command.args(["receipt", "verify"]).arg(&stored.receipt).arg("--ca").arg(ca);
-    let text = tools::output(&mut command)?;
-    println!("\n    one of the receipts, verified offline against the cluster's CA:");
-    for line in text.lines() {
-        println!("    | {line}");
+    fn show_receipt(&self, stored: &StoredFiles) -> anyhow::Result<()> {
+        let mut command = self.cluster.command();
+        command.args(["receipt", "verify"]).arg(&stored.last_receipt).arg("--ca");
+        let text = tools::output(command.arg(Path::new(DATA_DIR).join("pki/ca.pem")))?;
+        self.report("Verified one of the signed receipts offline:");
+        for line in text.lines() {
+            println!("           | {line}");
+        }
+        Ok(())
     }
-    println!();
-    Ok(())
-}
 
-/// Reads all studies and compares every file, in the version that it became, byte by byte with what was stored.
-fn read_back(cluster: &Cluster, stored: &Stored, folder: &str) -> anyhow::Result<usize> {
-    let out = cluster.dir.join(folder);
-    let studies: BTreeSet<&str> = stored.files.keys().filter_map(|(key, _)| key.split('/').nth(1)).collect();
-    let mut left: BTreeMap<&(String, u64), &PathBuf> = stored.files.iter().collect();
-    for study in studies {
-        let mut command = cluster.client();
-        command.args(["get", "--study", study, "--json", "--out"]).arg(out.join(study));
-        for line in tools::output(&mut command)?.lines() {
-            if let Some(read) = same_bytes(stored, line)? {
-                left.remove(read);
+    /// Reads every stored version and compares it with its original file.
+    fn verify(&self, stored: &StoredFiles) -> anyhow::Result<()> {
+        let mut unverified = stored.originals.clone();
+        let studies: BTreeSet<&str> = stored.originals.keys().filter_map(|(key, _)| key.split('/').nth(1)).collect();
+        let out = self.directory.join("retrieved");
+        for study in studies {
+            let mut command = gateway_client(&self.cluster);
+            command.args(["get", "--study", study, "--all-versions", "--json", "--out"]).arg(out.join(study));
+            for line in tools::output(&mut command)?.lines() {
+                let row: Value = serde_json::from_str(line).with_context(|| format!("unexpected output: {line}"))?;
+                let Some((version, path)) = version_and_path(&row) else { continue };
+                if let Some(original) = unverified.remove(&version) {
+                    ensure!(fs::read(path)? == fs::read(&original)?, "{path} differs from {}", original.display());
+                }
             }
         }
+        ensure!(unverified.is_empty(), "these files could not be read back: {:?}", unverified.values());
+        Ok(fs::remove_dir_all(&out)?)
     }
-    // A study is read in its newest versions; the older ones are asked for by number.
-    for (key, version) in left.into_keys() {
-        let mut command = cluster.client();
-        command.args(["get", key, "--version", &version.to_string(), "--json", "--out"]).arg(out.join("older"));
-        let text = tools::output(&mut command)?;
-        let read = text.lines().map(|line| same_bytes(stored, line)).collect::<anyhow::Result<Vec<_>>>()?;
-        ensure!(read.into_iter().flatten().count() == 1, "{key} v{version} did not come back");
+
+    /// Waits until all six nodes are up and five of them vote, so that the cluster tolerates another site failure.
+    fn wait_for_all_nodes(&self) -> anyhow::Result<()> {
+        self.wait_until("all nodes to be up", |status| {
+            let up = nodes(status).filter(|row| row["state"] == "up" && row["layout_state"] == "up");
+            let roles: Vec<&Value> = up.map(|row| &row["role"]).collect();
+            let voters = roles.iter().filter(|role| **role == "voter" || **role == "leader").count();
+            roles.len() == 6 && voters == 5 && status["leader"].is_string()
+        })
     }
-    fs::remove_dir_all(&out)?;
-    Ok(stored.count())
+
+    fn wait_until(&self, description: &str, condition: impl Fn(&Value) -> bool) -> anyhow::Result<()> {
+        let started_at = Instant::now();
+        while !self.status().is_ok_and(|status| condition(&status)) {
+            if started_at.elapsed() > TIMEOUT {
+                bail!("timed out after {} s while waiting for {description}", TIMEOUT.as_secs());
+            }
+            thread::sleep(POLL_INTERVAL);
+        }
+        Ok(())
+    }
+
+    /// Returns the output of `pacsvault status`. Its exit code is ignored because it is 1 whenever a node is down.
+    fn status(&self) -> anyhow::Result<Value> {
+        let output = self.cluster.command().args(["status", "--json"]).output()?;
+        serde_json::from_slice(&output.stdout).with_context(|| String::from_utf8_lossy(&output.stderr).into_owned())
+    }
+
+    fn report(&self, text: &str) {
+        println!("{:7.1} s  {text}", self.started_at.elapsed().as_secs_f64());
+    }
 }
 
-/// Compares the file that a line of `get --json` speaks of; says which one, if it is one of ours.
-fn same_bytes<'a>(stored: &'a Stored, line: &str) -> anyhow::Result<Option<&'a (String, u64)>> {
-    let row: Value = serde_json::from_str(line).with_context(|| format!("unexpected output: {line}"))?;
-    let (Some(key), Some(path), Some(version)) = (row["key"].as_str(), row["path"].as_str(), row["version"].as_u64())
-    else {
-        return Ok(None);
-    };
-    let Some((name, original)) = stored.files.get_key_value(&(key.to_owned(), version)) else { return Ok(None) };
-    ensure!(fs::read(path)? == fs::read(original)?, "{key} v{version} came back changed");
-    Ok(Some(name))
+/// Returns a `pacsvault` command with a gateway certificate, which erasure-codes and sends shards as a gateway does.
+fn gateway_client(cluster: &DevCluster) -> std::process::Command {
+    let mut command = cluster.command();
+    command.args(["--config", cluster.info["gateway_client_config"].as_str().unwrap_or_default()]);
+    command
 }
 
-/// `pacsvault probe` beside everything else.
-struct Probe {
-    child: Child,
-    stdout: BufReader<ChildStdout>,
+fn nodes(status: &Value) -> impl Iterator<Item = &Value> {
+    status["nodes"].as_array().into_iter().flatten()
 }
+
+/// Extracts the key, the version and the local path from a row of `put --json` or `get --json`.
+fn version_and_path(row: &Value) -> Option<((String, u64), &str)> {
+    Some(((row["key"].as_str()?.to_owned(), row["version"].as_u64()?), row["path"].as_str()?))
+}
+
+/// Returns the failures that a receipt says its object survives.
+fn guarantee(receipt: &Value) -> anyhow::Result<String> {
+    let failures: Vec<&str> = receipt["survives"].as_array().into_iter().flatten().filter_map(Value::as_str).collect();
+    ensure!(!failures.is_empty(), "a receipt contains no guarantee: {receipt}");
+    Ok(failures.join(" or "))
+}
+
+/// `pacsvault probe`, which writes and reads continuously and measures the longest interruption. It exits when its
+/// standard input is closed, which also happens when this value is dropped.
+struct Probe(Child);
 
 impl Probe {
-    fn start(cluster: &Cluster) -> anyhow::Result<Self> {
-        let mut command = cluster.client();
+    fn start(cluster: &DevCluster) -> anyhow::Result<Self> {
+        let mut command = gateway_client(cluster);
         command.args(["probe", "--json", "--study", "2.25.77"]);
-        let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
-        let stdout = BufReader::new(child.stdout.take().context("piped")?);
-        Ok(Self { child, stdout })
+        Ok(Self(command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?))
     }
 
-    fn finish(&mut self) -> anyhow::Result<Value> {
-        // Closing its input ends it.
-        if let Some(mut stdin) = self.child.stdin.take() {
-            stdin.flush()?;
-        }
-        let mut line = String::new();
-        while self.stdout.read_line(&mut line)? > 0 && !line.contains("write_gap_ms") {
-            line.clear();
-        }
-        self.child.wait()?;
-        serde_json::from_str(line.trim()).with_context(|| format!("the probe said {line:?}"))
+    fn finish(self) -> anyhow::Result<Value> {
+        let output = String::from_utf8(self.0.wait_with_output()?.stdout)?;
+        let summary = output.lines().find(|line| line.contains("write_gap_ms"));
+        Ok(serde_json::from_str(summary.with_context(|| format!("the probe printed no summary: {output}"))?)?)
     }
-}
-
-impl Drop for Probe {
-    fn drop(&mut self) {
-        // Only on the way out of an error; `finish` has waited for it otherwise.
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-    }
-}
-
-fn summary(report: &Report, gaps: &Value, healing: &str) {
-    println!("\nWhat happened");
-    for (at, what, result) in &report.rows {
-        println!("  {at:6.1} s  {what:44} {result}");
-    }
-    println!(
-        "\nNothing acknowledged was lost. While a whole site died, writes paused for {} ms and reads for {} ms.",
-        gaps["write_gap_ms"], gaps["read_gap_ms"]
-    );
-    println!("When a node burnt with everything on it, the others were at full contract again after {healing}.");
-}
-
-fn explain(cluster: &Cluster, gateway: &Gateway, s3: &str) -> anyhow::Result<()> {
-    cluster.wait_whole()?;
-    let pair = tools::output(cluster.admin().args(["key-pair", "create", "demo", "--studies"]))?;
-    let pids = cluster.pids().into_iter().chain(gateway.pid());
-    let pids: Vec<String> = pids.map(|pid| pid.to_string()).collect();
-    println!("\nThe cluster is still running. Talk to it:");
-    println!("  export PACSVAULT_CONFIG={}", cluster.dir.join("client.toml").display());
-    println!("  alias pacsvault={}", tools::bin_dir().join("pacsvault").display());
-    println!("  pacsvault status\n  pacsvault ls\n  pacsvault --help");
-    for node in &cluster.nodes {
-        println!(
-            "  node {} of site {}: gRPC {}, metrics http://{}/metrics",
-            node.name, node.site, node.address, node.ops
-        );
-    }
-    println!("  studies in a browser: {}", gateway.web);
-    println!("  for scanners: storescu -aec PACSVAULT 127.0.0.1 {} IMAGE.dcm", gateway.dicom);
-    println!("Over S3, with the key pair `demo`:");
-    pair.lines().for_each(|line| println!("  {line}"));
-    let aws = format!("aws --endpoint-url http://{s3} s3");
-    println!("  {aws} ls s3://studies/\n  {aws} mb s3://first\n  {aws} cp README.md s3://first/");
-    println!("  rclone tree --s3-provider Other --s3-env-auth --s3-endpoint http://{s3} :s3:studies");
-    println!("Stop it: kill {}", pids.join(" "));
-    Ok(())
 }

@@ -17,7 +17,7 @@ use clap::Args;
 use pacsvault_harness::Cluster;
 use serde_json::{Value, json};
 
-use crate::{bench::float, tools, watch};
+use crate::{bench::float, build::Build, tools, watch};
 
 /// Shards of a stripe are 4+2 here: bytes of shards per byte of content.
 const SHARD_BYTES_PER_BYTE: f64 = 1.5;
@@ -137,13 +137,13 @@ struct Limit {
 
 /// Runs it.
 pub fn run(options: &Options) -> anyhow::Result<()> {
-    tools::build()?;
+    Build::Benchmark.product()?;
     println!("machine: {}", tools::machine());
     println!("commit:  {}", tools::commit()?);
     let dir = tools::target().join("bench");
     fs::create_dir_all(&dir)?;
     let raw_mb_per_second = raw_write(&dir.join("raw"), (options.content_bytes() / 4).min(RAW_BYTES_MAX))?;
-    let mut cluster = Cluster::prepare(&tools::bin_dir(), &dir, 3, 2)?;
+    let mut cluster = Cluster::prepare(&Build::Benchmark.bin_dir(), &dir, 3, 2)?;
     if !options.healing.is_empty() {
         cluster.configure(&format!("[healing]\n{}\n", options.healing.join("\n")))?;
         println!("[healing] {}", options.healing.join(", "));
@@ -230,7 +230,7 @@ fn summed(rounds: &[[Value; 2]]) -> Felt {
 /// Kills and wipes a node, gives it up, and measures until everything keeps its contract again, under load.
 fn burn(cluster: &mut Cluster, options: &Options) -> anyhow::Result<(Repair, Felt)> {
     let victim = watch::follower(cluster)?;
-    let look = watch::Look::take(cluster)?;
+    let look = watch::Look::take(&|| cluster.admin())?;
     cluster.kill(|node| node.name == victim)?;
     cluster.wipe(&victim)?;
     let cluster = &*cluster;
@@ -246,13 +246,13 @@ fn burn(cluster: &mut Cluster, options: &Options) -> anyhow::Result<(Repair, Fel
             }
             anyhow::Ok(rounds)
         });
-        let took = watch::until_whole(cluster, began, limit, Some(&victim));
+        let took = watch::until_whole(&|| cluster.admin(), began, limit, Some(&victim));
         let cpu_seconds = cluster.usage().0 - cpu;
         whole.store(true, Ordering::Relaxed);
         let rounds = load.join().map_err(|_| anyhow::anyhow!("the load panicked"))?;
         anyhow::Ok((took?, cpu_seconds, rounds?))
     })?;
-    let now = watch::Look::take(cluster)?;
+    let now = watch::Look::take(&|| cluster.admin())?;
     let same = now.leader() == look.leader();
     let since = |part: fn(&watch::Look) -> u64| same.then(|| part(&now).saturating_sub(part(&look)));
     let (written_bytes, wan_bytes) = (since(watch::Look::done_bytes), since(watch::Look::wan_bytes));

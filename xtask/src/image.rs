@@ -15,10 +15,11 @@ use anyhow::{Context, bail};
 use clap::Args;
 use serde_json::{Value, json};
 
-use crate::{containers, tools};
+use crate::{
+    build::{Build, PRODUCT_BINARIES},
+    containers, prerequisites, tools,
+};
 
-/// What goes into it, from where the programs are built.
-const PROGRAMS: [&str; 3] = ["pacsvault-node", "pacsvault", "pacsvault-gateway"];
 /// Without it the C library asks DNS alone, also for `localhost`.
 const NAME_SERVICES: &str = "hosts: files dns\n";
 /// What the image for backups has besides: a foreign reader for drills, and the client for SFTP.
@@ -56,12 +57,11 @@ pub fn run(options: &Options) -> anyhow::Result<()> {
     let Some(engine) = engine else {
         let why = "neither podman nor buildah is here; `apt-get install podman iptables` brings one";
         if options.test {
-            println!("SKIPPED the image: {why}");
-            return Ok(());
+            return prerequisites::skip("the image test", why);
         }
         bail!("{why}");
     };
-    tools::build()?;
+    Build::Distribution.product()?;
     let (name, stem) = if options.backup { (tools::backup_image_name(), "-backup") } else { (tools::image_name(), "") };
     let dir = tools::target().join(format!("image{stem}"));
     if dir.exists() {
@@ -92,7 +92,7 @@ pub fn run(options: &Options) -> anyhow::Result<()> {
 /// Puts everything into `to` that the image has.
 fn lay_out(to: &Path, options: &Options) -> anyhow::Result<()> {
     let (mut files, mut texts) = (BTreeMap::new(), vec![("etc/nsswitch.conf", NAME_SERVICES)]);
-    let mut programs = Vec::from(PROGRAMS.map(|program| tools::bin_dir().join(program)));
+    let mut programs = Vec::from(PRODUCT_BINARIES.map(|program| Build::Distribution.bin_dir().join(program)));
     if options.backup {
         programs.extend(BACKUP_PROGRAMS.map(PathBuf::from));
         files.extend(backup_data()?.into_iter().map(|path| (path.clone(), path)));
@@ -100,6 +100,11 @@ fn lay_out(to: &Path, options: &Options) -> anyhow::Result<()> {
     }
     for from in programs {
         let linked = tools::output(Command::new("ldd").arg(&from))?;
+        anyhow::ensure!(
+            !linked.contains("librocksdb"),
+            "cannot package {}: it was linked with a prebuilt RocksDB. Rebuild it without ROCKSDB_LIB_DIR",
+            from.display()
+        );
         // "libm.so.6 => /lib/…/libm.so.6 (0x…)", or the loader's path alone; what the kernel brings has none.
         let words = linked.lines().flat_map(str::split_whitespace).filter(|word| word.starts_with('/'));
         files.extend(words.map(|library| (PathBuf::from(library), PathBuf::from(library))));
@@ -112,7 +117,7 @@ fn lay_out(to: &Path, options: &Options) -> anyhow::Result<()> {
         fs::copy(from, &path).with_context(|| format!("cannot copy {}", from.display()))?;
         fs::set_permissions(&path, fs::Permissions::from_mode(0o755))?;
     }
-    let libraries = files.into_values().filter(|from| !from.starts_with(tools::bin_dir()));
+    let libraries = files.into_values().filter(|from| !from.starts_with(Build::Distribution.bin_dir()));
     let bill = serde_json::to_string_pretty(&bill_of_materials(libraries)?)?;
     for (name, text) in texts.into_iter().chain([(BILL, bill.as_str())]) {
         let path = to.join(name);
@@ -187,7 +192,7 @@ fn crates(metadata: &Value) -> anyhow::Result<Vec<Value>> {
         let runs = |dep: &&Value| dep["dep_kinds"].as_array().into_iter().flatten().any(|kind| kind["kind"].is_null());
         todo.extend(deps.filter(runs).filter_map(|dep| dep["pkg"].as_str()));
     }
-    anyhow::ensure!(found.len() > 2, "cargo metadata names no dependencies of {PROGRAMS:?}");
+    anyhow::ensure!(found.len() > 2, "cargo metadata names no dependencies of {PRODUCT_BINARIES:?}");
     let component = |id: &str| {
         let package = packages.get(id)?;
         let (name, version) = (package["name"].as_str()?, package["version"].as_str()?);

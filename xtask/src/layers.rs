@@ -229,6 +229,7 @@ pub fn run() -> anyhow::Result<()> {
                 }
             }
         }
+        faults.extend(extra_test_binaries(it.dir));
         if PURE.contains(&it.name) {
             faults.extend(words(it.dir, IMPURE_WORDS, "makes runs unrepeatable; use the Env port")?);
         }
@@ -252,6 +253,35 @@ pub fn run() -> anyhow::Result<()> {
         return Ok(());
     }
     bail!("layers:\n  {}", faults.join("\n  "))
+}
+
+/// Reports files that Cargo would compile and link as additional integration test binaries.
+fn extra_test_binaries(dir: &str) -> Vec<String> {
+    let entries = fs::read_dir(tools::root().join(dir).join("tests")).into_iter().flatten().flatten();
+    let is_extra_binary = |entry: &fs::DirEntry| {
+        let path = entry.path();
+        path.extension().is_some_and(|extension| extension == "rs")
+            || (path.join("main.rs").is_file() && entry.file_name() != "integration")
+    };
+    let describe = |entry: fs::DirEntry| {
+        let name = entry.file_name();
+        format!("{dir}/tests/{} is a separate test binary; make it a module of tests/integration", name.display())
+    };
+    let mut faults: Vec<String> = entries.filter(is_extra_binary).map(describe).collect();
+    faults.extend(undeclared_test_modules(dir));
+    faults
+}
+
+/// Reports files in `tests/integration` that `main.rs` does not declare, because their tests would never run.
+fn undeclared_test_modules(dir: &str) -> Vec<String> {
+    let directory = tools::root().join(dir).join("tests/integration");
+    let main = fs::read_to_string(directory.join("main.rs")).unwrap_or_default();
+    let names = fs::read_dir(&directory).into_iter().flatten().flatten().map(|entry| entry.file_name());
+    let modules = names.filter_map(|name| Some(name.to_str()?.strip_suffix(".rs")?.to_owned()));
+    modules
+        .filter(|module| module != "main" && !main.lines().any(|line| line == format!("mod {module};")))
+        .map(|module| format!("{dir}/tests/integration/main.rs does not declare `mod {module};`"))
+        .collect()
 }
 
 /// Where the table of crates in ARCHITECTURE.md differs from [`CRATES`].

@@ -1,18 +1,21 @@
-//! The only entrance to building, checking and showing pacsvault: `cargo xtask --help`.
+//! Development tasks for building, checking, testing and demonstrating pacsvault. See `cargo xtask --help`.
 //!
-//! **Invariants.** Depends on nothing heavy, so that it runs minutes before anything else is built. `check` never writes.
-//! Everything is built in the one release profile, so that RocksDB is compiled once per target directory.
+//! This crate has few dependencies so that it starts quickly on a fresh clone. `check` never modifies the source tree.
 
 mod bench;
 mod beside;
 mod beside_s3;
 mod bugs;
+mod build;
+mod cache;
 mod check;
+mod conda;
 mod console;
 mod containers;
 mod controls;
 mod crash_points;
 mod dashboards;
+mod debian;
 mod demo;
 mod errors;
 mod heal;
@@ -20,7 +23,9 @@ mod image;
 mod layers;
 mod manifests;
 mod observability;
+mod prerequisites;
 mod probes;
+mod rocksdb;
 mod setup;
 mod suite;
 mod test;
@@ -28,9 +33,10 @@ mod tools;
 mod units;
 mod watch;
 
+use build::Build;
 use clap::{Parser, Subcommand};
 
-/// Build, check, test and show pacsvault.
+/// Build, check, test and demonstrate pacsvault.
 #[derive(Parser)]
 #[command(name = "cargo xtask", bin_name = "cargo xtask", version)]
 struct Arguments {
@@ -40,68 +46,92 @@ struct Arguments {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Install what building needs on this machine (Debian packages); without root, print what to run.
-    Setup,
-    /// Show the main job: three sites store a study, lose one site by kill -9, lose nothing, and heal.
+    /// Store a study in a three-site cluster, kill a site, and verify failover and repair
     Demo(demo::Options),
-    /// All static checks: format, clippy, layers, error codes, crash tags, recovery marks, planted bugs, Kubernetes manifests. Writes nothing.
-    Check(check::CheckOptions),
-    /// Use the nodes' console and the study browser as people do, in a headless Chromium, while a site is lost. Skipped where there is no Chromium.
-    Console(console::Options),
-    /// Format the code, and write what follows from it: dashboards, the page of metrics and those of error codes.
-    Fix,
-    /// What a change is likely to break, simulated clusters and real processes among it, in minutes; `--full`: everything.
+    /// Build pacsvault, pacsvault-node and pacsvault-gateway with the development profile
+    Build,
+    /// Run the unit, simulation and end-to-end tests
     Test(test::TestOptions),
-    /// Check that every crate imports only what its layer allows.
+    /// Run the static checks: rustfmt, Clippy, cargo-deny, layering, generated files and deployment files
+    Check(check::CheckOptions),
+    /// Test the console and the study browser in headless Chromium
+    Console(console::Options),
+    /// Format the code, and regenerate the dashboards and the metrics and error code pages
+    Fix,
+    /// Install the build dependencies, or print the command that does so when not run as root
+    Setup,
+    /// Print shell commands that give plain Cargo commands the prebuilt RocksDB and the cached test tools
+    #[command(after_help = "Example:\n  eval \"$(cargo xtask env)\"")]
+    Env,
+    /// Check that each crate depends only on the crates that its layer allows
     Layers,
-    /// Run the crash tests and list every CRASH tag with whether one crossed it.
+    /// Run the crash tests and list the crash points that they exercised
     CrashPoints,
-    /// Run simulated clusters: `cargo xtask sim --seeds 200`, or one with `--seed S --trace`; `sim --help` tells more.
-    /// `cargo xtask sim --bugs [NAME...]` plants bugs and prints how many seeds it takes to find each.
+    /// Run the deterministic simulator, for example `sim --seeds 200`, `sim --seed 7 --trace` or `sim --bugs`
     #[command(disable_help_flag = true)]
     Sim {
-        /// Passed on to the simulator.
+        /// Arguments for the simulator
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         arguments: Vec<String>,
     },
-    /// Run disasters on real processes: `cargo xtask chaos list`, or `cargo xtask chaos run site-outage --minutes 3`.
+    /// Inject faults into real processes, for example `chaos list` or `chaos run site-outage --minutes 3`
     Chaos {
-        /// Passed on to `pacsvault-chaos`; `--help` tells.
+        /// Arguments for `pacsvault-chaos`
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         arguments: Vec<String>,
     },
-    /// Measure, and print figures with machine and commit.
+    /// Run benchmarks with the release profile
     Bench(bench::Options),
-    /// Make the container image from the programs just built, with podman or buildah; `--test` tries it as three sites.
+    /// Build the container image with podman or buildah
     Image(image::Options),
 }
 
 fn main() -> anyhow::Result<()> {
     match Arguments::parse().command {
-        Command::Setup => setup::run(),
         Command::Demo(options) => demo::run(&options),
+        Command::Build => {
+            setup::run()?;
+            Build::Development.product()?;
+            println!("The binaries are in {}", Build::Development.bin_dir().display());
+            Ok(())
+        }
+        Command::Test(options) => test::run(&options),
         Command::Check(options) => check::run(&options),
         Command::Console(options) => console::run(&options),
         Command::Fix => {
             observability::write()?;
             errors::write()?;
-            tools::cargo(&["fmt", "--all"])
+            tools::run(tools::cargo_command().args(["fmt", "--all"]))
         }
-        Command::Test(options) => test::run(&options),
+        Command::Setup => setup::run(),
+        Command::Env => {
+            print_environment();
+            Ok(())
+        }
         Command::Layers => layers::run(),
         Command::CrashPoints => test::crash_points(),
         Command::Sim { arguments } => {
-            // `--bug` or `--bugs`: planted bugs are only in a build of their own.
+            // `--bug` and `--bugs` need a separate build of the simulator that contains the planted bugs.
             if arguments.iter().any(|argument| argument.starts_with("--bug")) {
                 return bugs::simulate(&arguments);
             }
-            tools::run_program("pacsvault-sim", &arguments)
+            Build::Development.run("pacsvault-sim", &arguments)
         }
         Command::Chaos { arguments } => {
-            tools::build()?;
-            tools::run_program("pacsvault-chaos", &arguments)
+            setup::run()?;
+            Build::Benchmark.product()?;
+            Build::Benchmark.run("pacsvault-chaos", &arguments)
         }
         Command::Bench(options) => bench::run(&options),
         Command::Image(options) => image::run(&options),
     }
+}
+
+fn print_environment() {
+    let rocksdb = rocksdb::prebuilt_lib_dir().map(|directory| (rocksdb::LIB_DIR_VARIABLE, directory.clone()));
+    for (name, value) in prerequisites::environment().into_iter().chain(rocksdb) {
+        println!("export {name}={}", tools::shell_quote(value));
+    }
+    let binaries = tools::shell_quote(Build::Development.bin_dir());
+    println!("export PATH={binaries}:{}:\"$PATH\":/usr/sbin", tools::shell_quote(cache::bin_dir()));
 }

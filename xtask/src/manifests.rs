@@ -14,7 +14,7 @@ use std::{
 use anyhow::{Context, bail, ensure};
 use serde_json::{Value, json};
 
-use crate::tools;
+use crate::{prerequisites, tools};
 
 /// The oldest Kubernetes that they are for, and a new one.
 const VERSIONS: [&str; 2] = ["1.28", "1.35"];
@@ -32,20 +32,8 @@ const FLOWS_BETWEEN_CLUSTERS: &str = "out 30740";
 
 /// Checks all overlays.
 pub fn run() -> anyhow::Result<()> {
-    let skipped = |why: &str| {
-        println!("manifests: SKIPPED, {why}");
-        Ok(())
-    };
-    if !tools::on_path("kubectl") {
-        return skipped("kubectl is not here; kubernetes.io has packages of it");
-    }
-    let told: Value =
-        serde_json::from_str(&tools::output(Command::new("kubectl").args(["version", "--client", "-o", "json"]))?)?;
-    let kustomize = told["kustomizeVersion"].as_str().unwrap_or("v0").trim_start_matches('v');
-    if kustomize.split('.').next().and_then(|major| major.parse().ok()).is_none_or(|major: u32| major < 5) {
-        return skipped(
-            "kubectl is older than 1.27, Debian's own among them; kubernetes.io has packages of newer ones",
-        );
+    if !prerequisites::KUBECTL.provide_or_skip("the check of the Kubernetes manifests")? {
+        return Ok(());
     }
     let overlays = overlays()?;
     let dir = tools::target().join("manifests");
@@ -53,7 +41,7 @@ pub fn run() -> anyhow::Result<()> {
     let mut built = Vec::new();
     for overlay in &overlays {
         let name = overlay.file_name().unwrap_or_default().to_string_lossy().into_owned();
-        let text = tools::output(Command::new("kubectl").arg("kustomize").arg(overlay))?;
+        let text = tools::output(tools::command("kubectl").arg("kustomize").arg(overlay))?;
         let objects = Objects::read(&text)?;
         let wrong = objects.check(name == "dev");
         ensure!(wrong.is_empty(), "deploy/kubernetes/{name}:\n  {}", wrong.join("\n  "));
@@ -61,11 +49,11 @@ pub fn run() -> anyhow::Result<()> {
         fs::write(&built[built.len() - 1], text)?;
     }
     println!("manifests: {} overlays keep what we promise of them", overlays.len());
-    if !tools::on_path("kubernetes-validate") {
-        return skipped("of their schema: `pip install kubernetes-validate` brings the tool");
+    if !prerequisites::PYTHON.provide_or_skip("the schema validation of the Kubernetes manifests")? {
+        return Ok(());
     }
     for version in VERSIONS {
-        let mut command = Command::new("kubernetes-validate");
+        let mut command = Command::new(prerequisites::python_program("kubernetes-validate"));
         tools::output(command.args(["--strict", "--quiet", "--no-warn", "-k", version]).args(&built))?;
     }
     println!("manifests: valid for Kubernetes {}", VERSIONS.join(" and "));
@@ -94,7 +82,7 @@ struct Objects(Vec<Value>);
 impl Objects {
     /// Reads YAML. `kubectl` knows it already, and a label is the least that it can be asked for without a cluster.
     fn read(yaml: &str) -> anyhow::Result<Self> {
-        let mut command = Command::new("kubectl");
+        let mut command = tools::command("kubectl");
         command.args(["label", "--local", "-o", "json", "-f", "-", "checked=yes"]);
         let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
         let (mut stdin, text) = (child.stdin.take().context("piped")?, yaml.to_owned());

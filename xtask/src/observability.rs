@@ -8,12 +8,11 @@ use std::{
     fmt::Write,
     fs,
     path::{Path, PathBuf},
-    process::Command,
 };
 
 use anyhow::bail;
 
-use crate::{dashboards, tools};
+use crate::{dashboards, prerequisites, tools};
 
 #[path = "../../gateway/src/ops/table.rs"]
 mod gateway;
@@ -131,16 +130,13 @@ fn pages_and_tests(alerts: &str, tests: &str) -> anyhow::Result<usize> {
 }
 
 fn promtool(dir: &Path) -> anyhow::Result<()> {
-    if !tools::on_path("promtool") {
-        println!(
-            "SKIPPED: alerts before promtool; it is in Debian's package: apt-get install --no-install-recommends prometheus"
-        );
+    if !prerequisites::PROMTOOL.provide_or_skip("the tests of the alerting rules")? {
         return Ok(());
     }
     for arguments in
         [["check", "config", "prometheus.yml"], ["check", "rules", "alerts.yml"], ["test", "rules", "alerts_test.yml"]]
     {
-        tools::output(Command::new("promtool").args(arguments).current_dir(dir))?;
+        tools::output(tools::command("promtool").args(arguments).current_dir(dir))?;
     }
     println!("observability: promtool has nothing against the rules, and their tests pass");
     Ok(())

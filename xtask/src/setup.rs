@@ -1,12 +1,13 @@
-//! What building needs besides a Rust toolchain: a C++ compiler and libclang for RocksDB, CMake for CharLS, and OpenSSL for SQLCipher.
+//! Build dependencies other than Rust: a C++ compiler and libclang for RocksDB, CMake and Make for CharLS, and OpenSSL
+//! for SQLCipher.
 
 use std::{path::Path, process::Command};
 
-use anyhow::bail;
+use anyhow::{bail, ensure};
 
-use crate::tools;
+use crate::{debian, tools};
 
-/// What is missing, as Debian packages.
+/// Returns the Debian packages of the build dependencies that are missing.
 fn missing() -> Vec<&'static str> {
     let mut packages = Vec::new();
     if !tools::on_path("c++") && !tools::on_path("g++") {
@@ -17,6 +18,9 @@ fn missing() -> Vec<&'static str> {
     }
     if !tools::on_path("cmake") {
         packages.push("cmake");
+    }
+    if !tools::on_path("make") {
+        packages.push("make");
     }
     if std::env::var_os("OPENSSL_DIR").is_none() && !Path::new("/usr/include/openssl/crypto.h").exists() {
         packages.push("libssl-dev");
@@ -48,73 +52,29 @@ fn has_libclang() -> bool {
     dirs.iter().any(|dir| holds(dir))
 }
 
-/// A program of others that ours is tried with, and its Debian packages.
-pub struct Tool(&'static str, &'static [&'static str]);
-
-/// Sends, finds and fetches as scanners and workstations do.
-pub const DCMTK: Tool = Tool("storescu", &["dcmtk"]);
-/// A PACS.
-pub const ORTHANC: Tool = Tool("Orthanc", &["orthanc"]);
-/// Receives the audit log.
-pub const RSYSLOG: Tool = Tool("rsyslogd", &["rsyslog", "rsyslog-gnutls"]);
-/// Reads backups without us.
-pub const RESTIC: Tool = Tool("restic", &["restic"]);
-/// Keeps a backup behind SFTP.
-pub const OPENSSH: Tool = Tool("sshd", &["openssh-server", "openssh-client"]);
-/// Copies buckets, as docs/from-minio.md says.
-pub const RCLONE: Tool = Tool("rclone", &["rclone"]);
-/// Picks from JSON in the commands of documents.
-pub const JQ: Tool = Tool("jq", &["jq"]);
-/// Gives a process a wrong clock.
-pub const FAKETIME: Tool = Tool("faketime", &["faketime"]);
-/// A browser.
-pub const CHROMIUM: Tool = Tool("chromium", &["chromium", "fonts-dejavu-core"]);
-
-impl Tool {
-    /// Installs it if it is missing. Where that cannot be, whoever needs it says what was left out.
-    pub fn provide(&self) {
-        let Self(program, packages) = *self;
-        if tools::on_path(program) || !tools::on_path("apt-get") || !is_root() {
-            return;
-        }
-        if let Err(error) = install(packages) {
-            eprintln!("note: {program} cannot be installed: {error:#}");
-        }
-        // Debian starts the servers that it installs. Most packages have none, and containers have no systemd.
-        let _ = Command::new("systemctl").args(["disable", "--now", packages[0]]).output();
-    }
-}
-
 fn is_root() -> bool {
     tools::output(Command::new("id").arg("-u")).is_ok_and(|id| id.trim() == "0")
 }
 
-fn install(packages: &[&str]) -> anyhow::Result<()> {
-    eprintln!("installing {}", packages.join(", "));
-    tools::run(Command::new("apt-get").args(["update", "-q"]))?;
-    let mut command = Command::new("apt-get");
-    command.args(["install", "-y", "-q", "--no-install-recommends"]).args(packages);
-    tools::run(command.env("DEBIAN_FRONTEND", "noninteractive"))
-}
-
-/// Installs what is missing as root; otherwise says what to run.
+/// Installs missing build dependencies when run as root. Otherwise fails with the command that installs them.
 pub fn run() -> anyhow::Result<()> {
     let packages = missing();
     if packages.is_empty() {
         return Ok(());
     }
-    let line = format!("apt-get update && apt-get install -y --no-install-recommends {}", packages.join(" "));
+    let list = packages.join(" ");
     if !tools::on_path("apt-get") {
-        bail!(
-            "this machine lacks what the Debian packages {} hold: install the like, then try again",
-            packages.join(" and ")
-        );
+        bail!("cannot build: install your distribution's equivalents of these Debian packages and try again: {list}");
     }
     if !is_root() {
-        bail!("building needs {}; run\n\n    sudo sh -c '{line}'\n\nand try again", packages.join(" and "));
+        bail!(
+            "cannot build: some packages are missing. Install them and try again:\n\n    \
+             sudo apt-get update && sudo apt-get install --no-install-recommends {list}"
+        );
     }
-    install(&packages)?;
-    if missing().is_empty() { Ok(()) } else { bail!("still missing after the installation: {}", missing().join(", ")) }
+    debian::install(&packages)?;
+    ensure!(missing().is_empty(), "these packages are still missing after the installation: {}", missing().join(" "));
+    Ok(())
 }
 
 #[cfg(test)]

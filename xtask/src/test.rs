@@ -1,73 +1,102 @@
-//! What is tested when: what a change is likely to break, or everything.
+//! `cargo xtask test`: selects tests, and verifies that the run covered every crash point.
 
 use std::{
     env, fs,
     path::PathBuf,
     process::{Command, Stdio},
-    time::{Duration, SystemTime, UNIX_EPOCH},
+    time::{SystemTime, UNIX_EPOCH},
 };
 
 use anyhow::Context;
 use clap::Args;
 
 use crate::{
-    bugs, crash_points, setup,
+    bugs,
+    build::Build,
+    controls, crash_points, prerequisites, setup,
     suite::{self, Selection},
     tools,
 };
 
-/// After so long a test program counts as stuck: each takes minutes, and hours in full.
-const LIMIT: Duration = Duration::from_secs(30 * 60);
-const LIMIT_FULL: Duration = Duration::from_secs(12 * 60 * 60);
-
-/// Names the commit from which every later one can be upgraded: the first with the present formats.
+/// The file that names the commit from which the rolling upgrade test starts.
 const UPGRADE_FROM: &str = "tests/upgrade-from";
-/// Tells the upgrade test where that commit's programs are.
+/// Tells the rolling upgrade test where the binaries of that commit are.
 const PREVIOUS: &str = "PACSVAULT_PREVIOUS_BIN_DIR";
 
-/// How much to test.
+const EXAMPLES: &str = "\
+Examples:
+  cargo xtask test                           Run the standard suite
+  cargo xtask test healing:: legal_hold      Run the tests whose names contain either text
+  cargo xtask test -p pacsvault-gateway --lib    Run the gateway's unit tests";
+
 #[derive(Args)]
+#[command(after_help = EXAMPLES)]
 pub struct TestOptions {
-    /// Everything, for hours: 1 000 simulated clusters, planted bugs, long disasters on real processes, an upgrade from an earlier commit.
+    /// Run only the tests whose names contain one of these texts
+    #[arg(value_name = "NAME")]
+    names: Vec<String>,
+    /// Run only the tests of this package
+    #[arg(short, long, value_name = "PACKAGE")]
+    package: Option<String>,
+    /// Build and run only the unit tests of libraries
+    #[arg(long)]
+    lib: bool,
+    /// Add the soak tests, which take hours: 1,000 simulator seeds, planted bugs, longer loads and a rolling upgrade
     #[arg(long)]
     full: bool,
-    /// Seed of what the property tests draw. Without it, it follows from the commit: each looks elsewhere, and each always at
-    /// the same. With `--full` it is another one each time. It is printed.
-    #[arg(long, value_name = "S")]
+    /// Seed for the property tests [default: derived from the commit, or from the time with --full]
+    #[arg(long)]
     seed: Option<u64>,
 }
 
-/// All tests.
+impl TestOptions {
+    fn selects_everything(&self) -> bool {
+        self.names.is_empty() && self.package.is_none() && !self.lib
+    }
+
+    fn filterset(&self) -> String {
+        let names: Vec<String> = self.names.iter().map(|name| format!("test(~{name})")).collect();
+        let names = if names.is_empty() { "all()".to_owned() } else { names.join(" | ") };
+        match &self.package {
+            Some(package) => format!("package(={package}) & ({names})"),
+            None => names,
+        }
+    }
+}
+
+/// Runs the selected tests.
 pub fn run(options: &TestOptions) -> anyhow::Result<()> {
     setup::run()?;
-    setup::DCMTK.provide();
-    setup::ORTHANC.provide();
-    setup::RSYSLOG.provide();
-    setup::RESTIC.provide();
-    setup::OPENSSH.provide();
-    setup::RCLONE.provide();
-    setup::JQ.provide();
-    setup::FAKETIME.provide();
     let seed = options.seed.unwrap_or_else(|| if options.full { seed_of_now() } else { seed_of_commit() });
-    eprintln!("property tests draw from seed {seed}; to repeat: cargo xtask test --seed {seed}");
-    let mut environment = environment();
-    environment.push(("PROPTEST_RNG_SEED", seed.to_string()));
+    eprintln!("Property tests use seed {seed}. To repeat them, pass --seed {seed}.");
+    let mut environment = vec![("PROPTEST_RNG_SEED", seed.to_string())];
     if options.full {
         environment.push(("PACSVAULT_FULL", "1".to_owned()));
         if env::var_os(PREVIOUS).is_none() {
             environment.push((PREVIOUS, earlier_programs()?.display().to_string()));
         }
     }
-    let limit = if options.full { LIMIT_FULL } else { LIMIT };
-    let ran = suite::run(&Selection { filter: None, environment, limit, strict: options.full })?;
-    crash_points::judge(&ran.crossed, false)?;
+    let selection =
+        Selection { filterset: options.filterset(), unit_tests_only: options.lib, full: options.full, environment };
+    let results = suite::run(&selection)?;
+    if !options.selects_everything() {
+        return Ok(());
+    }
+    crash_points::judge(&results.crash_points, false)?;
+    if results.skipped.is_empty() {
+        controls::write(&results.passed)?;
+    } else {
+        prerequisites::skip("the update of docs/controls.md", "it requires a run without skipped tests")?;
+    }
     if options.full { bugs::simulate(&["--bugs".to_owned()]) } else { Ok(()) }
 }
 
-/// The crash tests alone; lists all crash points.
+/// Runs only the crash tests, and lists every crash point.
 pub fn crash_points() -> anyhow::Result<()> {
-    let ran = suite::run(&Selection { filter: Some("crash"), environment: environment(), limit: LIMIT, strict: true })?;
-    crash_points::judge(&ran.crossed, true)
+    setup::run()?;
+    let filterset = "test(crash)".to_owned();
+    let results = suite::run(&Selection { filterset, unit_tests_only: false, full: false, environment: Vec::new() })?;
+    crash_points::judge(&results.crash_points, true)
 }
 
 /// Builds the programs of the commit that [`UPGRADE_FROM`] names, in a folder of their own.
@@ -83,23 +112,11 @@ fn earlier_programs() -> anyhow::Result<PathBuf> {
     tools::run(git.current_dir(tools::root()).args(["archive", "--output"]).arg(&archive).arg(commit))
         .with_context(|| format!("this clone may lack the commit {commit}: `git fetch --unshallow` brings it"))?;
     tools::run(Command::new("tar").arg("-xf").arg(&archive).arg("-C").arg(&tree))?;
-    let mut build = tools::cargo_command();
-    build.args([
-        "build",
-        "--release",
-        "--workspace",
-        "--bin",
-        "pacsvault-node",
-        "--bin",
-        "pacsvault",
-        "--manifest-path",
-    ]);
+    // That commit has no rpath for a prebuilt RocksDB, and only its release profile is fast enough for the test.
+    let mut build = Build::Distribution.cargo("build");
+    build.args(["--bin", "pacsvault-node", "--bin", "pacsvault", "--manifest-path"]);
     tools::run(build.arg(tree.join("Cargo.toml")).env("CARGO_TARGET_DIR", &built))?;
-    Ok(built.join("release"))
-}
-
-fn environment() -> Vec<(&'static str, String)> {
-    vec![("PACSVAULT_BIN_DIR", tools::bin_dir().display().to_string())]
+    Ok(built.join(Build::Distribution.directory_name()))
 }
 
 fn seed_of_now() -> u64 {

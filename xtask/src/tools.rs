@@ -1,13 +1,17 @@
 //! Running other programs, and finding one's way in the checkout.
 
 use std::{
-    env, fs,
+    env,
+    ffi::{OsStr, OsString},
+    fs,
     path::{Path, PathBuf},
     process::Command,
 };
 
 use anyhow::{Context, bail};
 pub use pacsvault_harness::output;
+
+use crate::cache;
 
 /// The checkout's top folder.
 pub fn root() -> PathBuf {
@@ -16,33 +20,25 @@ pub fn root() -> PathBuf {
 
 /// Where cargo builds.
 pub fn target() -> PathBuf {
-    env::var_os("CARGO_TARGET_DIR").map_or_else(|| root().join("target"), PathBuf::from)
+    root().join(env::var_os("CARGO_TARGET_DIR").unwrap_or_else(|| "target".into()))
 }
 
-/// Where the built programs are: `PACSVAULT_BIN_DIR`, else where cargo puts them.
-pub fn bin_dir() -> PathBuf {
-    env::var_os("PACSVAULT_BIN_DIR").map_or_else(|| target().join("release"), PathBuf::from)
-}
-
-/// Builds what is installed, unless `PACSVAULT_BIN_DIR` names built ones. The whole workspace is selected, as tests and
-/// clippy do, and only what these need is built: another selection would have other features and build the dependencies again.
-pub fn build() -> anyhow::Result<()> {
-    if env::var_os("PACSVAULT_BIN_DIR").is_some() {
-        return Ok(());
+/// Returns `PATH` with the launchers of cached test tools in front, and the system's `sbin` directories at the end.
+pub fn search_path() -> OsString {
+    let mut path = cache::bin_dir().into_os_string();
+    if let Some(inherited) = env::var_os("PATH").filter(|inherited| !inherited.is_empty()) {
+        path.push(":");
+        path.push(inherited);
     }
-    let programs = ["--bin", "pacsvault-node", "--bin", "pacsvault", "--bin", "pacsvault-gateway"];
-    cargo(&[&["build", "--release", "--workspace"][..], &programs].concat())
+    path.push(":/usr/sbin:/sbin");
+    path
 }
 
-/// Builds one program and runs it. The whole workspace is selected, for the same reason; only what the program needs is built.
-pub fn run_program(name: &str, arguments: &[String]) -> anyhow::Result<()> {
-    cargo(&["build", "--release", "--workspace", "--bin", name])?;
-    run(Command::new(target().join("release").join(name)).args(arguments).current_dir(root()))
-}
-
-/// Runs cargo in the checkout; its output goes to the terminal.
-pub fn cargo(arguments: &[&str]) -> anyhow::Result<()> {
-    run(cargo_command().args(arguments))
+/// Returns a command that finds `program`, and the programs that it starts, on [`search_path`].
+pub fn command(program: impl AsRef<OsStr>) -> Command {
+    let mut command = Command::new(program);
+    command.env("PATH", search_path());
+    command
 }
 
 /// The cargo that runs this, in the checkout.
@@ -67,10 +63,9 @@ fn shown(command: &Command) -> String {
     std::iter::once(name).chain(arguments).collect::<Vec<_>>().join(" ")
 }
 
-/// True when `name` is on the PATH.
+/// Returns whether the program `name` is on [`search_path`].
 pub fn on_path(name: &str) -> bool {
-    let Some(paths) = env::var_os("PATH") else { return false };
-    env::split_paths(&paths).any(|dir| dir.join(name).is_file())
+    env::split_paths(&search_path()).any(|dir| dir.join(name).is_file())
 }
 
 /// Writes files that follow from the code: each path with its text.
@@ -138,4 +133,9 @@ pub fn files(dir: &Path, extension: &str) -> anyhow::Result<Vec<PathBuf>> {
     }
     found.sort();
     Ok(found)
+}
+
+/// Quotes a value for use as one word in a POSIX shell.
+pub fn shell_quote(value: impl AsRef<OsStr>) -> String {
+    format!("'{}'", value.as_ref().to_string_lossy().replace('\'', r"'\''"))
 }

@@ -4,7 +4,7 @@ use std::{fs, path::PathBuf, process::Command};
 
 use anyhow::Context;
 
-use crate::tools;
+use crate::{prerequisites, tools};
 
 /// Highest exposure that `systemd-analyze security` may find, in tenths: from 0, nothing, to 100.
 const EXPOSURE_MAX: u32 = 25;
@@ -14,8 +14,7 @@ const PROGRAMS: [&str; 3] =
 
 /// Checks each.
 pub fn run() -> anyhow::Result<()> {
-    if !tools::on_path("systemd-analyze") {
-        println!("units: SKIPPED, systemd-analyze is not here");
+    if !prerequisites::SYSTEMD_ANALYZE.provide_or_skip("the check of the systemd units")? {
         return Ok(());
     }
     let dir = tools::target().join("units");

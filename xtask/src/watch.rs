@@ -25,13 +25,16 @@ const TELL_EVERY: Duration = Duration::from_secs(1);
 /// How long a node may take to join, or a survey to learn of what was stored.
 const TAKEN_WITHIN: Duration = Duration::from_secs(60);
 
+/// Returns a `pacsvault` command with an operator's credentials.
+pub type Operator<'a> = &'a dyn Fn() -> Command;
+
 /// The leader's health at one moment.
 pub struct Look(Value);
 
 impl Look {
     /// Asks the leader.
-    pub fn take(cluster: &Cluster) -> anyhow::Result<Self> {
-        let text = tools::output(cluster.admin().args(["repair", "status", "--json"]))?;
+    pub fn take(operator: Operator<'_>) -> anyhow::Result<Self> {
+        let text = tools::output(operator().args(["repair", "status", "--json"]))?;
         Ok(Self(serde_json::from_str(text.trim())?))
     }
 
@@ -93,8 +96,8 @@ impl Look {
         // Of reading and writing together; a node without clients has none, told as 0.
         let allowed =
             self.rows("nodes").filter_map(|node| node["allowed_bytes_per_s"].as_u64()).filter(|rate| *rate > 0);
-        let allowed = allowed.min().map_or_else(String::new, |rate| format!(", a node's limit now {}/s", size(rate)));
-        format!("content at distance {}{unreadable}; {rate}/s{eta}{allowed}", tiers.join(", "))
+        let allowed = allowed.min().map_or_else(String::new, |rate| format!(", limited per node to {}/s", size(rate)));
+        format!("data by node failures tolerated, {}{unreadable}; repairing {rate}/s{eta}{allowed}", tiers.join(", "))
     }
 
     /// Why nothing more happens, as far as the leader knows.
@@ -129,7 +132,7 @@ impl Progress {
             std::io::stdout().flush()?;
         } else if self.told.is_none_or(|told| told.elapsed() >= TELL_EVERY) {
             self.told = Some(Instant::now());
-            println!("    | {text}");
+            println!("           | {text}");
         }
         Ok(())
     }
@@ -144,7 +147,7 @@ impl Progress {
 /// Waits until everything keeps its contract, without a volume of `without` where one is named; how long that took, counted
 /// from `began`.
 pub fn until_whole(
-    cluster: &Cluster,
+    operator: Operator<'_>,
     began: Instant,
     limit: Duration,
     without: Option<&str>,
@@ -155,7 +158,7 @@ pub fn until_whole(
     while began.elapsed() < limit {
         let at = began.elapsed();
         // Right after a disaster nobody may lead for a moment.
-        if let Ok(look) = Look::take(cluster) {
+        if let Ok(look) = Look::take(operator) {
             progress.tell(&look.words())?;
             trouble = look.trouble();
             // The survey behind this look knows of the loss only when it counts on none of the volumes.
@@ -165,7 +168,7 @@ pub fn until_whole(
                 (true, (0, _)) => (1, at),
                 (true, (looks, first)) => (looks + 1, first),
             };
-            if whole.0 >= LOOKS && without.map_or(Ok(true), |node| is_empty(cluster, node))? {
+            if whole.0 >= LOOKS && without.map_or(Ok(true), |node| is_empty(operator, node))? {
                 progress.end();
                 return Ok(whole.1);
             }
@@ -173,7 +176,7 @@ pub fn until_whole(
         std::thread::sleep(LOOK_EVERY);
     }
     progress.end();
-    bail!("not whole after {} s: {trouble}; logs are in {}", limit.as_secs(), cluster.dir.display())
+    bail!("not whole after {} s: {trouble}", limit.as_secs())
 }
 
 /// Founds the cluster and waits until the layout counts every node as up, with its volume: one that only answers, or that was
@@ -181,7 +184,7 @@ pub fn until_whole(
 pub fn form(cluster: &Cluster) -> anyhow::Result<()> {
     cluster.form()?;
     cluster.until(TAKEN_WITHIN, "every node to count as up, with its volume", || {
-        let Ok(look) = Look::take(cluster) else { return Ok(false) };
+        let Ok(look) = Look::take(&|| cluster.admin()) else { return Ok(false) };
         let Ok(status) = status(cluster.admin().args(["status", "--json"])) else { return Ok(false) };
         let up = |row: &Value| row["state"] == "up" && row["layout_state"] == "up";
         let all = status["nodes"].as_array().is_some_and(|rows| rows.iter().all(up));
@@ -191,10 +194,10 @@ pub fn form(cluster: &Cluster) -> anyhow::Result<()> {
 
 /// Waits until the leader's survey knows of this much content and finds it whole.
 pub fn until_known(cluster: &Cluster, content_bytes: u64) -> anyhow::Result<Look> {
-    until_whole(cluster, Instant::now(), TAKEN_WITHIN, None)?;
+    until_whole(&|| cluster.admin(), Instant::now(), TAKEN_WITHIN, None)?;
     let mut last = None;
     cluster.until(TAKEN_WITHIN, "the leader to know of what was stored", || {
-        let look = Look::take(cluster).ok();
+        let look = Look::take(&|| cluster.admin()).ok();
         last = look.filter(|look| look.content_bytes() >= content_bytes && look.is_whole());
         Ok(last.is_some())
     })?;
@@ -202,23 +205,23 @@ pub fn until_known(cluster: &Cluster, content_bytes: u64) -> anyhow::Result<Look
 }
 
 /// `pacsvault drain NODE --dry-run`: what lies there as the catalog knows it. Whether draining would be safe is not asked.
-fn plan(cluster: &Cluster, node: &str) -> anyhow::Result<Value> {
-    let output = cluster.admin().args(["drain", node, "--dry-run", "--json"]).output()?;
+fn plan(operator: Operator<'_>, node: &str) -> anyhow::Result<Value> {
+    let output = operator().args(["drain", node, "--dry-run", "--json"]).output()?;
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
     let line = text.lines().next();
     let line = line.with_context(|| format!("no plan: {}", String::from_utf8_lossy(&output.stderr).trim()))?;
     Ok(serde_json::from_str(line)?)
 }
 
-fn is_empty(cluster: &Cluster, node: &str) -> anyhow::Result<bool> {
-    Ok(plan(cluster, node)?["empty"] == true)
+fn is_empty(operator: Operator<'_>, node: &str) -> anyhow::Result<bool> {
+    Ok(plan(operator, node)?["empty"] == true)
 }
 
 /// The operator's word that a node never comes back: its volumes are fenced, so that nothing waits for it. Returns bytes of the
 /// shards that are to be rebuilt.
 pub fn give_up(cluster: &Cluster, node: &str) -> anyhow::Result<u64> {
-    let bytes = plan(cluster, node)?["moves_bytes"].as_u64().context("a plan without bytes")?;
-    let look = Look::take(cluster)?;
+    let bytes = plan(&|| cluster.admin(), node)?["moves_bytes"].as_u64().context("a plan without bytes")?;
+    let look = Look::take(&|| cluster.admin())?;
     let volumes = look.volumes(node);
     ensure!(!volumes.is_empty(), "node {node} has no volume to give up");
     for volume in volumes {
@@ -232,35 +235,6 @@ pub fn follower(cluster: &Cluster) -> anyhow::Result<String> {
     let (_, leader) = cluster.leader()?;
     let node = cluster.nodes.iter().rev().find(|node| node.name != leader);
     Ok(node.context("more than one node")?.name.clone())
-}
-
-/// Retires a node that holds nothing any more.
-pub fn retire(cluster: &Cluster, node: &str) -> anyhow::Result<()> {
-    tools::output(cluster.admin().args(["remove", node, "--yes"])).map(drop)
-}
-
-/// Starts a wiped node again, and waits until it is a new member with a volume in use; the ids before and now.
-pub fn rejoin(cluster: &mut Cluster, node: &str, before: u64) -> anyhow::Result<u64> {
-    cluster.start(|known| known.name == node)?;
-    let mut now = None;
-    cluster.until(TAKEN_WITHIN, "the wiped node to join as a new one", || {
-        // The command fails while a node is away, and tells all the same.
-        let Ok(status) = status(cluster.admin().args(["status", "--json"])) else { return Ok(false) };
-        now = id_of(&status, node).filter(|id| *id != before);
-        let whole = status["nodes"].as_array().is_some_and(|nodes| nodes.iter().all(|node| node["state"] == "up"));
-        Ok(whole && now.is_some() && status["leader"].is_string())
-    })?;
-    now.context("it was there a moment ago")
-}
-
-/// The node's id as a member.
-pub fn id(cluster: &Cluster, node: &str) -> anyhow::Result<u64> {
-    let status = status(cluster.admin().args(["status", "--json"]))?;
-    id_of(&status, node).with_context(|| format!("{node} is not a member"))
-}
-
-fn id_of(status: &Value, node: &str) -> Option<u64> {
-    status["nodes"].as_array()?.iter().find(|row| row["name"] == node)?["id"].as_u64()
 }
 
 fn status(command: &mut Command) -> anyhow::Result<Value> {
@@ -307,7 +281,7 @@ mod tests {
         let words = look(1, "repair").words();
         assert_eq!(
             words,
-            "content at distance 0: 0.0 MiB, 1: 3.0 MiB, 2: 0.0 MiB; 5.0 MiB/s, done in 7 s, a node's limit now 2.0 MiB/s"
+            "data by node failures tolerated, 0: 0.0 MiB, 1: 3.0 MiB, 2: 0.0 MiB; repairing 5.0 MiB/s, done in 7 s, limited per node to 2.0 MiB/s"
         );
         assert_eq!(look(1, "repair").volumes("b1"), ["bb"]);
     }

@@ -57,6 +57,8 @@ fn assert_all_passed(reports: &[Report]) {
 
 #[test]
 fn no_seed_breaks_a_promise_and_every_fault_happened() {
+    // This test occupies every core for minutes. Its time is simulated, so it can yield to tests with real timeouts.
+    rustix::process::nice(5).expect("lowering the priority needs no privileges");
     let all = if number("PACSVAULT_FULL", 0) == 0 { SEEDS } else { SEEDS_IN_FULL };
     let (seeds, from) = (number("PACSVAULT_SIM_SEEDS", all), number("PACSVAULT_SIM_FROM", 0));
     let fresh = if from == 0 { 0..0 } else { from..from.saturating_add(FRESH_SEEDS) };

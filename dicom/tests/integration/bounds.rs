@@ -1,4 +1,4 @@
-//! What a file claims takes neither memory nor time without end. Alone in its process, whose memory is measured.
+//! What a file claims takes neither memory nor time without end. The test measures the peak memory of its process.
 
 use std::{
     fs,

@@ -1,6 +1,6 @@
 //! Odd files, made here: other members of the kinds in `cases/`, damage anywhere, and rubbish.
 //!
-//! A longer search: `PROPTEST_CASES=20000000 cargo test --release -p pacsvault-dicom --test odd rubbish`.
+//! A longer search: `PROPTEST_CASES=20000000 cargo test --release -p pacsvault-dicom --test integration rubbish`.
 
 use std::{
     fs,

@@ -1,6 +1,6 @@
 //! A DICOM gateway on this machine.
 //!
-//! **Invariants.** Its process is killed when it is dropped, unless it is to be kept; the cluster's [`Guardian`](crate::Guardian) knows it, too.
+//! **Invariants.** Its process is killed when it is dropped; the cluster's [`Guardian`](crate::Guardian) knows it, too.
 
 use std::{
     fs::{self, File},
@@ -28,7 +28,6 @@ pub struct Gateway {
     pub log: PathBuf,
     program: PathBuf,
     child: Option<Child>,
-    kept: bool,
 }
 
 impl Gateway {
@@ -54,7 +53,6 @@ impl Gateway {
             config,
             program: cluster.bin.join("pacsvault-gateway"),
             child: None,
-            kept: false,
         };
         gateway.run()?;
         cluster.until(Duration::from_secs(30), "the gateway to be ready", || {
@@ -116,18 +114,11 @@ impl Gateway {
     pub fn resident_bytes(&self) -> u64 {
         self.pid().map_or(0, crate::resident_bytes)
     }
-
-    /// Leaves the process running when this is dropped.
-    pub fn keep(mut self) {
-        self.kept = true;
-    }
 }
 
 impl Drop for Gateway {
     fn drop(&mut self) {
-        if !self.kept {
-            // One that cannot be killed from here is left to the guardian.
-            let _ = self.kill();
-        }
+        // One that cannot be killed from here is left to the guardian.
+        let _ = self.kill();
     }
 }

@@ -1,19 +1,19 @@
-//! A whole cluster on this machine: certificates, configurations and processes, for the demo and the benchmarks.
+//! A whole cluster on this machine: certificates, configurations and processes, for tests and benchmarks.
 //!
-//! **Invariants.** Every process started is stopped by its pid when the cluster is dropped, unless it is to be kept. That
+//! **Invariants.** Every process started is stopped by its pid when the cluster is dropped. That
 //! pid is the node's own, also in a network namespace: what starts it there replaces itself by it. When this process ends
 //! without dropping anything, also by SIGKILL, a [`Guardian`] kills the nodes. An interrupt from the keyboard reaches no node.
 
+mod dev;
 mod gateway;
 mod guardian;
+mod ports;
 
 use std::{
     collections::BTreeSet,
     ffi::OsStr,
     fs::{self, File},
-    hash::{BuildHasher, RandomState},
-    net::{IpAddr, Ipv4Addr, TcpListener},
-    ops::RangeInclusive,
+    net::IpAddr,
     os::unix::process::CommandExt,
     path::{Path, PathBuf},
     process::{Child, Command, Stdio},
@@ -24,11 +24,10 @@ use std::{
 use anyhow::{Context, bail};
 use serde_json::Value;
 
+pub use dev::{DEV_PORT_COUNT, DevCluster};
 pub use gateway::Gateway;
 pub use guardian::Guardian;
-
-/// Where ports of nodes are looked for.
-const PORTS: RangeInclusive<u16> = 10_000..=65_000;
+pub use ports::free_ports;
 
 /// Where a node is in the network.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -95,7 +94,6 @@ pub struct Cluster {
     capacity: String,
     settings: String,
     guardian: Guardian,
-    kept: bool,
 }
 
 /// Runs a command quietly and returns what it printed; an error carries what it complained.
@@ -118,32 +116,6 @@ pub fn asked(address: &str, path: &str) -> anyhow::Result<String> {
     let mut answer = String::new();
     stream.read_to_string(&mut answer)?;
     Ok(answer)
-}
-
-/// Ports that the system gives to outgoing connections. Such a connection could take a node's port while the node restarts.
-fn ephemeral_ports() -> RangeInclusive<u16> {
-    let text = fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range").unwrap_or_default();
-    let mut bounds = text.split_whitespace().filter_map(|bound| bound.parse().ok());
-    bounds.next().unwrap_or(32_768)..=bounds.next().unwrap_or(60_999)
-}
-
-/// Ports that nobody listens on now, and that no outgoing connection is given where the system leaves any over.
-pub fn free_ports(count: usize) -> anyhow::Result<Vec<u16>> {
-    let ephemeral = ephemeral_ports();
-    let mut candidates: Vec<u16> = PORTS.filter(|port| !ephemeral.contains(port)).collect();
-    if candidates.len() < count {
-        candidates = PORTS.collect();
-    }
-    // Clusters that are prepared at one moment begin to look at different places.
-    let draw = RandomState::new().hash_one(std::process::id());
-    let start = usize::try_from(draw % candidates.len().max(1) as u64)?;
-    candidates.rotate_left(start);
-    let free = |port: &u16| TcpListener::bind((Ipv4Addr::LOCALHOST, *port)).is_ok();
-    let found: Vec<u16> = candidates.into_iter().filter(free).take(count).collect();
-    if found.len() < count {
-        bail!("{count} ports are needed, and only {} are free", found.len());
-    }
-    Ok(found)
 }
 
 /// Addresses of the first node of each site: whom a new one asks to be let in.
@@ -200,7 +172,6 @@ impl Cluster {
             capacity: "16GiB".to_owned(),
             settings: String::new(),
             guardian: Guardian::of_cluster(dir)?,
-            kept: false,
         };
         output(client_of(bin.join("pacsvault")).args(["pki", "init"]).arg(cluster.pki()))?;
         // Who does not put the keys on paper is warned for ever.
@@ -536,16 +507,6 @@ impl Cluster {
         self.pids().into_iter().map(resident_bytes).max().unwrap_or(0)
     }
 
-    /// Leaves the processes running when this is dropped.
-    pub fn keep(mut self) {
-        self.kept = true;
-        self.guardian.dismiss();
-        for node in &mut self.nodes {
-            // Dropping a Child does not stop it.
-            drop(node.child.take());
-        }
-    }
-
     /// Pid of the node named so, while it runs.
     pub fn pid(&self, name: &str) -> Option<u32> {
         self.nodes.iter().find(|node| node.name == name)?.child.as_ref().map(Child::id)
@@ -575,11 +536,9 @@ pub fn cpu_seconds(pid: u32) -> f64 {
 
 impl Drop for Cluster {
     fn drop(&mut self) {
-        if !self.kept {
-            // Whoever cannot be killed from here is left to the guardian.
-            if self.kill(|_| true).is_ok() {
-                self.guardian.dismiss();
-            }
+        // Whoever cannot be killed from here is left to the guardian.
+        if self.kill(|_| true).is_ok() {
+            self.guardian.dismiss();
         }
     }
 }

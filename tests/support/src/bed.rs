@@ -32,8 +32,8 @@ use crate::{Operator, PATIENCE, disk::SmallDisk};
 
 /// How long one status may take: a paused node must not hold up the others' for long.
 const STATUS_DEADLINE: Duration = Duration::from_millis(700);
-/// Clusters at a time on a machine.
-const CLUSTERS_MAX: usize = 2;
+/// Maximum number of concurrent clusters. It matches the `clusters` group in `.config/nextest.toml`.
+const CLUSTERS_MAX: usize = 4;
 /// Pause between two looks for a turn.
 const TURN_LOOKED_FOR: Duration = Duration::from_millis(100);
 /// Lines of each node's log that a failed test prints.

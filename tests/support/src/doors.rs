@@ -1,33 +1,14 @@
 //! Scripts that meet a cluster at all its doors, with programs of others. They share `tests/tools/governance.py`.
 
-use std::{
-    path::{Path, PathBuf},
-    process::Command,
-    sync::OnceLock,
-};
+use std::{path::Path, process::Command};
 
 use pacsvault_harness::{Gateway, free_ports, output};
 
-use crate::{Bed, bed::bin_dir, python, skip};
+use crate::{Bed, bed::bin_dir, python};
 
-const PACKAGES: [&str; 8] = [
-    "oidc-provider-mock==0.3.4",
-    "authlib==1.6.*",
-    "pynetdicom==3.*",
-    "pydicom==3.*",
-    "cryptography",
-    "grpcio",
-    "grpcio-health-checking",
-    "grpcio-reflection",
-];
-
-/// Runs a `part` of `tests/tools/SCRIPT.py` before three sites of so many `nodes`, and a gateway. One script for each test program.
+/// Runs a `part` of `tests/tools/SCRIPT.py` before three sites of so many `nodes`, and a gateway.
 pub fn judged_at_doors(tmp: &str, script: &str, part: &str, nodes: usize) -> anyhow::Result<()> {
-    static PYTHON: OnceLock<anyhow::Result<PathBuf>> = OnceLock::new();
-    let python = PYTHON.get_or_init(|| python(tmp, script, &PACKAGES)).as_ref();
-    let Ok(python) = python.inspect_err(|error| skip(&format!("{script}.py"), &format!("{error:#}"))) else {
-        return Ok(());
-    };
+    let python = python()?;
     Bed::running(tmp, 3, nodes)?.run(|bed| {
         let (cluster, port) = (&bed.cluster, free_ports(1)?[0]);
         let peer = format!("[[peers]]\ntitle = \"PEER\"\naddress = \"127.0.0.1:{port}\"\n");

@@ -17,7 +17,6 @@ use anyhow::Context;
 use bytes::Bytes;
 use pacsvault_judge::{Answer, Call, History, Operation};
 use pacsvault_model::ids::{Digest, LogIndex};
-use rand::{RngCore, SeedableRng, rngs::StdRng};
 use serde::{Deserialize, Serialize};
 
 /// Most that the file may lack.
@@ -49,7 +48,8 @@ impl Content {
 
 fn bytes_of(seed: u64, size_bytes: usize) -> Bytes {
     let mut bytes = vec![0; size_bytes];
-    StdRng::seed_from_u64(seed).fill_bytes(&mut bytes);
+    // A generic random number generator would be compiled without optimization here, and would dominate the tests.
+    blake3::Hasher::new().update(&seed.to_le_bytes()).finalize_xof().fill(&mut bytes);
     bytes.into()
 }
 

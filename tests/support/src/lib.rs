@@ -3,7 +3,7 @@
 //!
 //! **Invariants.**
 //! - Few clusters at a time on a machine: every [`Bed`] waits for its turn at a lock file. A cluster mostly waits for time to
-//!   pass, and two share two cores well.
+//!   pass, so several can share two cores.
 //! - What a [`history::Recorder`] holds as promised was acknowledged by a receipt.
 //! - Nothing is left behind: processes are stopped by pid and directories removed when the bed goes, also after a panic.
 //!
@@ -21,9 +21,9 @@ mod doors;
 pub mod history;
 pub mod load;
 pub mod operator;
+mod prerequisites;
 pub mod promises;
 pub mod proof;
-mod python;
 pub mod refusal;
 pub mod runbook;
 pub mod scene;
@@ -33,7 +33,7 @@ pub use bed::Bed;
 pub use doors::judged_at_doors;
 pub use load::{Load, Shape};
 pub use operator::Operator;
-pub use python::python;
+pub use prerequisites::{libfaketime, python};
 pub use scene::Scene;
 
 /// How long tests wait for what happens by itself within seconds: a machine that is busy with other things takes longer. How long it
@@ -56,9 +56,4 @@ pub fn seed() -> u64 {
     };
     eprintln!("load of PACSVAULT_TEST_SEED={seed}");
     seed
-}
-
-/// Says on the test's output that a part was left out, and why.
-pub fn skip(what: &str, why: &str) {
-    eprintln!("SKIPPED {what}: {why}");
 }

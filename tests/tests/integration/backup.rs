@@ -14,11 +14,10 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use pacsvault_harness::output;
 use pacsvault_ports::crash::{CROSSED, dies_at};
-use pacsvault_testkit::{Bed, full, python, refusal::says, skip};
+use pacsvault_testkit::{Bed, full, python, refusal::says};
 use serde_json::Value;
 
 const TMP: &str = env!("CARGO_TARGET_TMPDIR");
-const SSHD: &str = "/usr/sbin/sshd";
 
 /// A small cluster, and the environment that names a repository.
 struct Site<'a> {
@@ -29,10 +28,6 @@ struct Site<'a> {
 
 /// Runs `test` with an empty cluster, and the name of a repository in a folder.
 fn at_site(test: impl FnOnce(&mut Site) -> Result<()>) -> Result<()> {
-    if ["restic", "dcmdump"].iter().any(|program| Command::new(program).arg("--help").output().is_err()) {
-        skip("backups", "restic or DCMTK is not installed");
-        return Ok(());
-    }
     let mut bed = Bed::prepared(TMP, 3, 1)?;
     bed.cluster.shrink("2GiB")?;
     bed.cluster.start(|_| true)?;
@@ -352,8 +347,7 @@ fn only_adds(site: &Site) -> Result<()> {
 
 #[test]
 fn a_repository_on_s3_needs_no_right_to_delete() -> Result<()> {
-    let python = python(TMP, "s3", &["moto[s3]==5.*", "flask", "flask-cors"]);
-    let Ok(python) = python.inspect_err(|error| skip("backups on S3", &format!("{error:#}"))) else { return Ok(()) };
+    let python = python()?;
     at_site(|site| {
         let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/tools/append_only_s3.py");
         let mut service = Command::new(python).arg(script).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
@@ -376,10 +370,9 @@ fn a_repository_on_s3_needs_no_right_to_delete() -> Result<()> {
 
 #[test]
 fn a_repository_on_sftp_needs_no_right_to_delete() -> Result<()> {
-    if !Path::new(SSHD).exists() {
-        skip("backups on SFTP", "sshd is not installed");
-        return Ok(());
-    }
+    // sshd must be started by its absolute path, and the ssh wrapper below must not find itself.
+    let sshd = output(Command::new("sh").args(["-c", "command -v sshd"]))?.trim().to_owned();
+    let system_ssh = output(Command::new("sh").args(["-c", "command -v ssh"]))?.trim().to_owned();
     at_site(|site| {
         let (dir, path) = (site.dir.display().to_string(), env::var("PATH")?);
         for key in ["host-key", "user-key"] {
@@ -393,7 +386,7 @@ fn a_repository_on_sftp_needs_no_right_to_delete() -> Result<()> {
         );
         // Each connection starts its own sshd, which ends with it.
         let client = format!(
-            "ProxyCommand {SSHD} -i -f {dir}/sshd_config\nIdentityFile {dir}/user-key\nUserKnownHostsFile {dir}/known_hosts\n"
+            "ProxyCommand {sshd} -i -f {dir}/sshd_config\nIdentityFile {dir}/user-key\nUserKnownHostsFile {dir}/known_hosts\n"
         );
         fs::write(site.dir.join("sshd_config"), server)?;
         fs::write(site.dir.join("ssh_config"), client)?;
@@ -403,7 +396,7 @@ fn a_repository_on_sftp_needs_no_right_to_delete() -> Result<()> {
         )?;
         let ssh = site.dir.join("bin/ssh");
         fs::create_dir(site.dir.join("bin"))?;
-        fs::write(&ssh, format!("#!/bin/sh\nexec /usr/bin/ssh -F {dir}/ssh_config \"$@\"\n"))?;
+        fs::write(&ssh, format!("#!/bin/sh\nexec {system_ssh} -F {dir}/ssh_config \"$@\"\n"))?;
         fs::set_permissions(ssh, Permissions::from_mode(0o755))?;
         site.store(1, 2)?;
         site.environment

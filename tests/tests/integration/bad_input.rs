@@ -26,7 +26,7 @@ use pacsvault_proto::v1::{
 use pacsvault_runtime::{TokioEnv, wall_now};
 use pacsvault_security::{Authority, Credentials, tls};
 use pacsvault_testkit::{
-    Bed, Operator, PATIENCE, Scene, bed::credentials, history::Content, refusal::says, session::Session, skip,
+    Bed, Operator, PATIENCE, Scene, bed::credentials, history::Content, libfaketime, refusal::says, session::Session,
 };
 use pacsvault_transport::{CertificateSigner, TonicPeer};
 use rustls_pki_types::ServerName;
@@ -428,14 +428,10 @@ fn a_writer_whose_clock_is_wrong_by_hours_is_served_or_told() -> anyhow::Result<
 
 #[test]
 fn a_node_whose_clock_is_wrong_by_hours_costs_nothing() -> anyhow::Result<()> {
-    const LIBRARY: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketime.so.1";
-    if !std::path::Path::new(LIBRARY).exists() {
-        skip("a node with a wrong clock", "install the Debian package libfaketime");
-        return Ok(());
-    }
+    let library = libfaketime()?.display().to_string();
     let mut bed = Bed::prepared(TMP, 3, 1)?;
     for (node, offset) in bed.cluster.nodes.iter_mut().zip(["+5h", "-5h", "+0"]) {
-        let variables = [("LD_PRELOAD", LIBRARY), ("FAKETIME", offset), ("FAKETIME_DONT_FAKE_MONOTONIC", "1")];
+        let variables = [("LD_PRELOAD", library.as_str()), ("FAKETIME", offset), ("FAKETIME_DONT_FAKE_MONOTONIC", "1")];
         node.environment = variables.map(|(name, value)| (name.to_owned(), value.to_owned())).to_vec();
     }
     bed.cluster.start(|_| true)?;

@@ -9,12 +9,10 @@ use std::{
 
 use anyhow::{Context, ensure};
 use pacsvault_harness::output;
-use pacsvault_testkit::{Bed, Operator, PATIENCE, bed::bin_dir, python, skip};
+use pacsvault_testkit::{Bed, Operator, PATIENCE, bed::bin_dir, python};
 use serde_json::Value;
 
 const TMP: &str = env!("CARGO_TARGET_TMPDIR");
-const PACKAGES: [&str; 6] =
-    ["pydicom==3.*", "zstandard", "cryptography", "grpcio", "grpcio-health-checking", "grpcio-reflection"];
 /// That of `pacsvault sample`.
 const STUDY: &str = "2.25.7000000000001";
 const MOVES_WITHIN: Duration = Duration::from_secs(180);
@@ -115,10 +113,7 @@ fn a_held_study_goes_cold_by_itself_reads_the_same_and_comes_back_when_it_is_rea
 
 #[test]
 fn a_real_ct_halves_is_opened_by_the_document_alone_and_outlives_the_catalog() -> anyhow::Result<()> {
-    let Ok(python) = python(TMP, "cold", &PACKAGES).inspect_err(|error| skip("the cold form", &format!("{error:#}")))
-    else {
-        return Ok(());
-    };
+    let python = python()?;
     let find = "import pydicom, pydicom.data; path = pydicom.data.get_testdata_file('CT_small.dcm'); it = pydicom.dcmread(path); \
                 print(path, it.StudyInstanceUID, it.SeriesInstanceUID, it.SOPInstanceUID, sep='\\n')";
     let found = output(Command::new(&python).args(["-c", find]))?;

@@ -5,18 +5,15 @@ use std::{
     fs,
     path::{Path, PathBuf},
     process::{Command, Stdio},
-    sync::OnceLock,
     thread,
     time::{Duration, Instant},
 };
 
 use anyhow::{Context, ensure};
 use pacsvault_harness::{Cluster, Gateway, free_ports, output};
-use pacsvault_testkit::{Bed, PATIENCE, python, refusal::says, skip};
+use pacsvault_testkit::{Bed, PATIENCE, python, refusal::says};
 
 const TMP: &str = env!("CARGO_TARGET_TMPDIR");
-const PACKAGES: [&str; 6] =
-    ["httpx[http2]==0.*", "pynetdicom==3.*", "pydicom==3.*", "dicomweb-client==0.*", "numpy", "pillow"];
 const RIGHTS: &str = "others = [\"store\", \"query\", \"retrieve\"]";
 
 /// A port for the program that the gateway calls back.
@@ -28,16 +25,9 @@ fn peer(title: &str, port: u16) -> String {
     format!("[[peers]]\ntitle = \"{title}\"\naddress = \"127.0.0.1:{port}\"\n")
 }
 
-/// A Python with the judges' packages.
-fn judges() -> Option<&'static PathBuf> {
-    static PYTHON: OnceLock<anyhow::Result<PathBuf>> = OnceLock::new();
-    let told = |error: &&anyhow::Error| skip("pynetdicom and dicomweb-client", &format!("{error:#}"));
-    PYTHON.get_or_init(|| python(TMP, "dicom", &PACKAGES)).as_ref().inspect_err(told).ok()
-}
-
 #[test]
 fn all_services_hold_and_commitment_is_honest_without_a_site_and_after_a_kill() -> anyhow::Result<()> {
-    let Some(python) = judges() else { return Ok(()) };
+    let python = &python()?;
     Bed::running(TMP, 3, 2)?.run(|bed| {
         let (own, secure) = (own_port()?, own_port()?);
         let certificate = "cert = \"../pki/node-a1.pem\"\nkey = \"../pki/node-a1.key\"";
@@ -70,7 +60,7 @@ fn all_services_hold_and_commitment_is_honest_without_a_site_and_after_a_kill() 
 
 #[test]
 fn every_sample_comes_back_identical_by_every_way() -> anyhow::Result<()> {
-    let Some(python) = judges() else { return Ok(()) };
+    let python = &python()?;
     Bed::running(TMP, 3, 2)?.run(|bed| {
         let port = own_port()?;
         let gateway = Gateway::start(&bed.cluster, "gateway", RIGHTS, &peer("PEER", port))?;
@@ -88,14 +78,6 @@ fn every_sample_comes_back_identical_by_every_way() -> anyhow::Result<()> {
         ensure!(megabytes < 512, "the gateway has taken {megabytes} MiB");
         Ok(())
     })
-}
-
-fn has_dcmtk() -> bool {
-    let found = Command::new("storescu").arg("--version").output().is_ok();
-    if !found {
-        skip("DCMTK", "install dcmtk");
-    }
-    found
 }
 
 fn dcmtk(program: &str, gateway: &Gateway, arguments: &[&str]) -> Command {
@@ -151,9 +133,6 @@ fn sent(gateway: &Gateway, dir: &Path) -> anyhow::Result<()> {
 
 #[test]
 fn what_was_acknowledged_outlives_a_killed_gateway_and_a_killed_site() -> anyhow::Result<()> {
-    if !has_dcmtk() {
-        return Ok(());
-    }
     Bed::running(TMP, 3, 2)?.run(|bed| {
         let port = own_port()?;
         let mut first = Gateway::start(&bed.cluster, "first", RIGHTS, "")?;
@@ -223,9 +202,6 @@ fn by_others(gateway: &Gateway, dir: &Path, uid: &str, port: u16) -> anyhow::Res
 
 #[test]
 fn a_corrected_patient_counts_at_once_and_can_be_taken_back() -> anyhow::Result<()> {
-    if !has_dcmtk() {
-        return Ok(());
-    }
     Bed::running(TMP, 3, 2)?.run(|bed| {
         let gateway = Gateway::start(&bed.cluster, "gateway", RIGHTS, "")?;
         let run = |arguments: &[&str]| output(bed.cluster.client().args(arguments));
@@ -256,15 +232,11 @@ fn a_corrected_patient_counts_at_once_and_can_be_taken_back() -> anyhow::Result<
 
 #[test]
 fn orthanc_forwards_a_study_has_it_committed_and_reads_it_back() -> anyhow::Result<()> {
-    if Command::new("Orthanc").arg("--version").output().is_err() {
-        skip("Orthanc", "install orthanc");
-        return Ok(());
-    }
     Bed::running(TMP, 3, 2)?.run(|bed| {
         let (dicom, http) = (own_port()?, own_port()?);
         let gateway = Gateway::start(&bed.cluster, "gateway", "", &peer("ORTHANC", dicom))?;
         let (dir, uid) = study(&bed.cluster, 1)?;
-        let mut judge = Command::new("python3");
+        let mut judge = Command::new(python()?);
         judge.arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/tools/orthanc.py")).arg(dir).arg(uid);
         eprint!("{}", output(judge.args([gateway.dicom, dicom, http].map(|port| port.to_string())))?);
         Ok(())

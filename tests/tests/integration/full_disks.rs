@@ -10,27 +10,21 @@ use std::{
 
 use anyhow::Context;
 use pacsvault_model::layout::VolumeState;
-use pacsvault_testkit::{Bed, PATIENCE, Scene, Shape, disk::SmallDisk, refusal::says, skip};
+use pacsvault_testkit::{Bed, PATIENCE, Scene, Shape, disk::SmallDisk, refusal::says};
 
 const TMP: &str = env!("CARGO_TARGET_TMPDIR");
 
-/// Mounts a small disk for `part` (`volume` or `data`) of node `name`; `None`, with the reason printed, where that is impossible.
-fn small_disk(bed: &mut Bed, name: &str, part: &str, mib: u32) -> Option<()> {
+/// Mounts a small disk for `part` (`volume` or `data`) of node `name`. Requires root.
+fn small_disk(bed: &mut Bed, name: &str, part: &str, mib: u32) -> anyhow::Result<()> {
     let home = bed.node(name).config.parent().unwrap_or(Path::new("/")).join(part);
-    match SmallDisk::mount(&home, mib) {
-        Ok(disk) => bed.disks.push(disk),
-        Err(error) => {
-            skip("a disk that runs full", &format!("it takes root to mount one: {error:#}"));
-            return None;
-        }
-    }
-    Some(())
+    bed.disks.push(SmallDisk::mount(&home, mib)?);
+    Ok(())
 }
 
 #[test]
 fn a_full_disk_under_the_shards_loses_nothing_and_stops_nobody() -> anyhow::Result<()> {
     let mut bed = Bed::prepared(TMP, 3, 2)?;
-    let Some(()) = small_disk(&mut bed, "c1", "volume", 96) else { return Ok(()) };
+    small_disk(&mut bed, "c1", "volume", 96)?;
     bed.cluster.start(|_| true)?;
     bed.form()?;
     Scene::of(bed)?.run(|scene| {
@@ -85,7 +79,7 @@ fn ended(bed: &mut Bed, name: &str) -> anyhow::Result<String> {
 #[test]
 fn a_full_disk_under_the_log_of_one_node_leaves_the_others_working() -> anyhow::Result<()> {
     let mut bed = Bed::prepared(TMP, 3, 2)?;
-    let Some(()) = small_disk(&mut bed, "a1", "data", 192) else { return Ok(()) };
+    small_disk(&mut bed, "a1", "data", 192)?;
     bed.cluster.start(|_| true)?;
     bed.form()?;
     Scene::of(bed)?.run(|scene| {
@@ -109,7 +103,7 @@ fn a_full_disk_under_the_log_of_one_node_leaves_the_others_working() -> anyhow::
 fn full_disks_under_all_logs_refuse_writes_and_keep_what_was_acknowledged() -> anyhow::Result<()> {
     let mut bed = Bed::prepared(TMP, 3, 1)?;
     for name in ["a1", "b1", "c1"] {
-        let Some(()) = small_disk(&mut bed, name, "data", 192) else { return Ok(()) };
+        small_disk(&mut bed, name, "data", 192)?;
     }
     bed.cluster.start(|_| true)?;
     bed.form()?;

@@ -7,6 +7,7 @@ mod bare_restore_buckets;
 mod canary;
 mod cold_tier;
 mod command_line;
+mod dev_cluster;
 mod dicom;
 mod disasters;
 mod full_disks;

@@ -9,7 +9,7 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use pacsvault_harness::{Cluster, output};
-use pacsvault_testkit::{Bed, python, skip};
+use pacsvault_testkit::{Bed, python};
 use serde_json::{Value, json};
 
 const TMP: &str = env!("CARGO_TARGET_TMPDIR");
@@ -101,9 +101,7 @@ impl Scene<'_> {
 
 #[test]
 fn media_open_elsewhere_are_registered_and_bring_back_the_same_bytes() -> Result<()> {
-    let dcmtk = output(Command::new("dcmmkdir").arg("--version"));
-    let judges = dcmtk.and_then(|_| python(TMP, "media", &["pydicom==3.*", "bagit==1.9.*"]));
-    let Ok(python) = judges.inspect_err(|error| skip("offline media", &format!("{error:#}"))) else { return Ok(()) };
+    let python = python()?;
     Bed::running(TMP, 3, 1)?.run(|bed| {
         let scene = Scene { cluster: &bed.cluster, python: &python };
         scene.fill()?;

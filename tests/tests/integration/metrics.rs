@@ -14,7 +14,7 @@ use pacsvault_client::Source;
 use pacsvault_coordinator::{GetQuery, PutHeader};
 use pacsvault_model::{catalog::govern::Govern, ids::ObjectKey, wire::v1};
 use pacsvault_ports::peer::Request;
-use pacsvault_testkit::{Bed, Operator, PATIENCE, history::Content, skip};
+use pacsvault_testkit::{Bed, Operator, PATIENCE, history::Content};
 
 #[path = "../../../node/src/telemetry/table.rs"]
 #[allow(dead_code, reason = "labels and words are for people")]
@@ -90,10 +90,11 @@ fn nodes_tell_what_the_table_of_metrics_promises_and_nothing_else() -> anyhow::R
         let text = told(&node.ops)?;
         let own = format!("site=\"{}\",node=\"{}\"", node.site, node.name);
         ensure!(text.lines().filter(|line| line.starts_with("pacsvault_")).all(|line| line.contains(&own)), "{text}");
-        let Ok(mut promtool) = Command::new("promtool").args(["check", "metrics"]).stdin(Stdio::piped()).spawn() else {
-            skip("metrics before promtool", "install Debian's package prometheus");
-            return Ok(());
-        };
+        let mut promtool = Command::new("promtool")
+            .args(["check", "metrics"])
+            .stdin(Stdio::piped())
+            .spawn()
+            .context("cannot run promtool")?;
         promtool.stdin.take().context("a pipe")?.write_all(text.as_bytes())?;
         ensure!(promtool.wait()?.success(), "promtool has something against the metrics; it is told above");
         Ok(())

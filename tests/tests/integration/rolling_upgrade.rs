@@ -26,7 +26,6 @@ use pacsvault_testkit::{
     operator::ordered,
     refusal::{refused, says},
     scene::HASTE,
-    skip,
 };
 use pacsvault_transport::TonicPeer;
 
@@ -166,11 +165,10 @@ fn restart_while_repairing(scene: &mut Scene) -> anyhow::Result<()> {
 }
 
 #[test]
+#[ignore = "needs the binaries of an earlier commit, which `cargo xtask test --full` builds"]
 fn an_upgrade_node_by_node_loses_nothing_and_ends_in_the_new_version() -> anyhow::Result<()> {
-    let Some(previous) = std::env::var_os("PACSVAULT_PREVIOUS_BIN_DIR").map(PathBuf::from) else {
-        skip("the upgrade from another release", "PACSVAULT_PREVIOUS_BIN_DIR names none");
-        return Ok(());
-    };
+    let previous = std::env::var_os("PACSVAULT_PREVIOUS_BIN_DIR").map(PathBuf::from);
+    let previous = previous.ok_or_else(|| anyhow::anyhow!("PACSVAULT_PREVIOUS_BIN_DIR is not set"))?;
     previous_cluster(&previous)?.run(|scene| {
         load(scene);
         scene.load().until_acked(20, PATIENCE, "with the previous release")?;

@@ -1,30 +1,17 @@
 //! S3, before boto3, awscli, rclone and restic. What each part does is in `tools/s3_door.py`.
 
-use std::{
-    path::{Path, PathBuf},
-    process::Command,
-    sync::OnceLock,
-};
+use std::{path::Path, process::Command};
 
 use pacsvault_harness::{Gateway, free_ports, output};
-use pacsvault_testkit::{Bed, python, skip};
+use pacsvault_testkit::{Bed, python};
 
 const TMP: &str = env!("CARGO_TARGET_TMPDIR");
-/// The first two bring one botocore, and the third the checksums that Python lacks.
-const PACKAGES: [&str; 3] = ["awscli==1.*", "boto3==1.*", "awscrt"];
 /// The certificate of a gateway is one of a client; that of a node is fit for a server.
 const TLS: &str = "tls = { cert = \"../pki/node-a1.pem\", key = \"../pki/node-a1.key\" }\n";
 
 /// Runs `parts` one after the other before three sites of so many `nodes`, and two gateways. The second one speaks TLS.
 fn judged(nodes: usize, parts: &[&str]) -> anyhow::Result<()> {
-    static PYTHON: OnceLock<anyhow::Result<PathBuf>> = OnceLock::new();
-    let python = match PYTHON.get_or_init(|| python(TMP, "s3", &PACKAGES)) {
-        Ok(python) => python,
-        Err(error) => {
-            skip("s3_door.py", &format!("{error:#}"));
-            return Ok(());
-        }
-    };
+    let python = python()?;
     Bed::running(TMP, 3, nodes)?.run(|bed| {
         let cluster = &bed.cluster;
         let start = |name: &str, more: &str| {
@@ -41,9 +28,14 @@ fn judged(nodes: usize, parts: &[&str]) -> anyhow::Result<()> {
 }
 
 #[test]
-fn tools_of_others_work_over_s3_and_move_in_from_another_store() -> anyhow::Result<()> {
+fn third_party_clients_work_over_s3() -> anyhow::Result<()> {
     let protocol = ["objects", "checksums", "multipart", "races", "versions", "browsers", "lifecycle", "unsupported"];
-    judged(1, &[&protocol[..], &["roles", "studies", "awscli", "restic", "moving_in", "many_keys"]].concat())
+    judged(1, &[&protocol[..], &["roles", "studies", "awscli", "restic", "many_keys"]].concat())
+}
+
+#[test]
+fn migration_from_minio_works_as_documented() -> anyhow::Result<()> {
+    judged(1, &["moving_in"])
 }
 
 #[test]

@@ -13,11 +13,9 @@ use pacsvault_coordinator::PutHeader;
 use pacsvault_harness::output;
 use pacsvault_model::ids::ObjectKey;
 use pacsvault_security::SignedReceipt;
-use pacsvault_testkit::{Bed, history::Content, python, refusal::says, skip};
+use pacsvault_testkit::{Bed, history::Content, python, refusal::says};
 
 const TMP: &str = env!("CARGO_TARGET_TMPDIR");
-const PACKAGES: [&str; 5] =
-    ["cryptography", "grpcio==1.*", "grpcio-reflection==1.*", "grpcio-health-checking==1.*", "setuptools"];
 
 fn stored(bed: &Bed, size: usize) -> anyhow::Result<(ObjectKey, Content, Vec<u8>)> {
     let key: ObjectKey = "main/1.2.826.0.8/1.2.826.0.8.1/1.2.826.0.8.1.1".parse()?;
@@ -31,13 +29,7 @@ fn stored(bed: &Bed, size: usize) -> anyhow::Result<(ObjectKey, Content, Vec<u8>
 #[test]
 fn a_client_in_another_language_finds_and_reads_a_study() -> anyhow::Result<()> {
     Bed::running(TMP, 3, 1)?.run(|bed| {
-        let python = match python(TMP, "grpc", &PACKAGES) {
-            Ok(python) => python,
-            Err(error) => {
-                skip("the client in Python", &format!("{error:#}"));
-                return Ok(());
-            }
-        };
+        let python = python()?;
         let (key, content, _) = stored(bed, 20 << 20)?;
         let (pki, read) = (bed.cluster.pki(), bed.cluster.dir.join("read"));
         let tools = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/tools");
@@ -64,10 +56,6 @@ fn a_client_in_another_language_finds_and_reads_a_study() -> anyhow::Result<()> 
 
 #[test]
 fn openssl_sees_tls_1_3_and_is_refused_without_a_certificate() -> anyhow::Result<()> {
-    if Command::new("openssl").arg("version").output().is_err() {
-        skip("TLS as OpenSSL sees it", "install openssl");
-        return Ok(());
-    }
     Bed::running(TMP, 1, 1)?.run(|bed| {
         let (pki, address) = (bed.cluster.pki(), bed.cluster.nodes[0].address.clone());
         let connect = |arguments: &[&str]| -> anyhow::Result<(bool, String)> {
@@ -99,10 +87,6 @@ fn openssl_sees_tls_1_3_and_is_refused_without_a_certificate() -> anyhow::Result
 
 #[test]
 fn openssl_verifies_a_receipt_and_refuses_an_altered_one() -> anyhow::Result<()> {
-    if Command::new("openssl").arg("version").output().is_err() {
-        skip("receipts before OpenSSL", "install openssl");
-        return Ok(());
-    }
     Bed::running(TMP, 3, 1)?.run(|bed| {
         let (_, _, signed) = stored(bed, 100_000)?;
         let receipt = SignedReceipt::decode(&signed)?;

@@ -474,8 +474,6 @@ def audit():
 
 
 def syslog():
-    if not (rsyslogd := shutil.which("rsyslogd", path=os.environ["PATH"] + ":/usr/sbin")) or not any(Path("/usr").glob("lib*/**/rsyslog/lmnsd_gtls.so")):
-        return print("SKIPPED rsyslog: install rsyslog and rsyslog-gnutls")
     log = Path("received.log").resolve()
     log.touch()
 
@@ -484,7 +482,7 @@ def syslog():
         for known, own in {"/etc/pacsvault": f"{CLUSTER}/pki", "/etc/ssl/logs": f"{CLUSTER}/{pki}/node-a1", "/var/log/dicom-audit.log": str(log)}.items():
             text = text.replace(known, own)
         Path("rsyslog.conf").write_text(text.replace('port="6514"', f'address="127.0.0.1" port="{SPARE_PORT}"'))
-        process = start([rsyslogd, "-n", "-iNONE", "-f", f"{CLUSTER}/rsyslog.conf"], stderr=subprocess.DEVNULL)
+        process = start(["rsyslogd", "-n", "-iNONE", "-f", f"{CLUSTER}/rsyslog.conf"], stderr=subprocess.DEVNULL)
         resource.prlimit(process.pid, resource.RLIMIT_FSIZE, (room, resource.RLIM_INFINITY))
         return process
 

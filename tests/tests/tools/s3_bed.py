@@ -2,7 +2,6 @@
 
 import json
 import os
-import shutil
 import subprocess
 import sys
 import time
@@ -26,16 +25,6 @@ os.environ |= {"HOME": CLUSTER, "PACSVAULT_CONFIG": "admin.toml", "no_proxy": "*
 os.environ["PATH"] = os.pathsep.join([PROGRAMS, str(Path(sys.executable).parent), os.environ["PATH"]])
 GATEWAYS = {name: tomllib.loads(Path(name, "gateway.toml").read_text()) for name in ["plain", "secure"]}
 PLAIN, SECURE = "http://" + GATEWAYS["plain"]["s3"]["listen"], "https://" + GATEWAYS["secure"]["s3"]["listen"]
-
-
-class Missing(Exception):
-    """A program that a part needs is not installed."""
-
-
-def needs(*programs):
-    for program in programs:
-        if not shutil.which(program):
-            raise Missing(f"{program} is not installed")
 
 
 def run(*words, env={}, succeeds=True):

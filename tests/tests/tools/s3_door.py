@@ -8,7 +8,6 @@ import io
 import json
 import os
 import re
-import shutil
 import signal
 import socket
 import subprocess
@@ -23,7 +22,7 @@ from hashlib import md5, sha1, sha256
 from pathlib import Path
 
 from awscrt.checksums import crc32c, crc64nvme
-from s3_bed import DOCS, FULL, GATEWAYS, MIB, PARTS, PIDS, PLAIN, SECURE, Bucket, Missing
+from s3_bed import DOCS, FULL, GATEWAYS, MIB, PARTS, PIDS, PLAIN, SECURE, Bucket
 from s3_bed import client, contents, eventually, folder, http, key_pair, needs, outcome, refused, run, vault
 
 KEYS = key_pair("app")
@@ -262,7 +261,6 @@ def roles():
 
 
 def studies():
-    needs("storescu", "dcmdump")
     vault("sample sample --slices 3 --frames 0")
     files = sorted(str(path) for path in Path("sample").rglob("*.dcm"))
     run("storescu", "-aec", "PACSVAULT", *GATEWAYS["plain"]["dicom"]["listen"].split(":"), *files)
@@ -293,7 +291,6 @@ def awscli():
 
 
 def restic():
-    needs("restic")
     env = KEYS | {"RESTIC_REPOSITORY": f"s3:{PLAIN}/restic", "RESTIC_PASSWORD": "secret"}
     tool = lambda line: run("restic", "--no-cache", *line.split(), env=env)
     tool("init")
@@ -320,22 +317,16 @@ def started(*words, env={}):
 
 @contextlib.contextmanager
 def old_store():
-    """MinIO where it is installed. Otherwise another tenant stands in for it."""
-    if not shutil.which("minio"):
-        vault("access grant gateway/demo reader writer curator --unattended --tenant old")
-        yield PLAIN, key_pair("old", "--tenant old")
-        return
+    """Starts a MinIO server to migrate from."""
     with socket.create_server(("127.0.0.1", 0)) as free:
         address = "%s:%d" % free.getsockname()
     root = {"MINIO_ROOT_USER": "root", "MINIO_ROOT_PASSWORD": "secret-of-root", "MINIO_BROWSER": "off", "MINIO_UPDATE": "off"}
     with started("minio", "server", "minio", "--address", address, env=root):
-        print("moving in from a real MinIO")
         yield "http://" + address, {"AWS_ACCESS_KEY_ID": "root", "AWS_SECRET_ACCESS_KEY": "secret-of-root"}
 
 
 def moving_in():
     """The commands of docs/from-minio.md. The copy is killed in the middle of a large object."""
-    needs("rclone", "jq")
     name, copy, catch_up, compare, take_over = re.findall(r"```sh\n(.*?)```", (DOCS / "from-minio.md").read_text(), re.S)
     with old_store() as (url, keys):
         old, new = Bucket(client(keys, url, tries=10), "pacs").made(), Bucket(S3, "pacs")
@@ -443,13 +434,12 @@ def locks():
 
 def expire_early(it, left):
     """A gateway whose clock is ahead takes all retention for over. Its rules remove every old version but the locked ones."""
-    if not shutil.which("faketime"):
-        return print("SKIPPED lifecycle against locks: faketime is not installed")
     rule = {"Status": "Enabled", "Filter": {}, "Expiration": {"Date": PAST}, "NoncurrentVersionExpiration": {"NoncurrentDays": 1}}
     it.put_bucket_lifecycle_configuration(LifecycleConfiguration={"Rules": [rule]})
     table = re.search(r"\[vault\]\n.*?(?=\n\[)", Path("plain/gateway.toml").read_text(), re.S)[0]
     Path("plain/ahead.toml").write_text(table + '\n[s3]\nlisten = "127.0.0.1:0"\nlifecycle_every_s = 1\n')
-    with started("faketime", "-m", "--exclude-monotonic", "-f", "+4d", "pacsvault-gateway", "--config", "plain/ahead.toml"):
+    clock = {"LD_PRELOAD": os.environ["PACSVAULT_TEST_FAKETIME"], "FAKETIME": "+4d", "FAKETIME_DONT_FAKE_MONOTONIC": "1"}
+    with started("pacsvault-gateway", "--config", "plain/ahead.toml", env=clock):
         eventually("old versions expire", lambda: len(it.list_object_versions()["Versions"]) <= left)
     it.delete_bucket_lifecycle()
 
@@ -481,8 +471,6 @@ for part in PARTS.split(","):
     try:
         globals()[part]()
         print(f"{part}: {time.monotonic() - began:.1f} s")
-    except Missing as why:
-        print(f"SKIPPED {part}: {why}")
     except Exception:
         failed.append(part)
         traceback.print_exc(limit=4, chain=False)

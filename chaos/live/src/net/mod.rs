@@ -77,6 +77,6 @@ pub fn namespaces(hosts: &[Host], latency: &SiteLatency) -> anyhow::Result<Arc<d
 }
 
 /// Why [`namespaces()`] cannot work here, if so.
-pub fn namespaces_refused() -> Option<String> {
+fn namespaces_refused() -> Option<String> {
     namespaces::refused()
 }

@@ -132,12 +132,11 @@ fn a_run_that_is_asked_to_end_lifts_all_and_writes_its_report() -> anyhow::Resul
 
 #[test]
 fn no_node_and_no_mount_outlives_a_run_that_was_killed() -> anyhow::Result<()> {
-    let root = rustix::process::geteuid().is_root();
-    let mut running = Running::under_fire(if root { "disk-full" } else { "site-outage" }, "chaos-killed")?;
+    let mut running = Running::under_fire("disk-full", "chaos-killed")?;
     let nodes = running.nodes()?;
     let folder = folder_of(*nodes.first().context("no node runs")?)?;
     let mounted = || fs::read_to_string("/proc/mounts").is_ok_and(|all| all.contains(&folder.display().to_string()));
-    ensure!(mounted() == root, "disks are mounted under {}", folder.display());
+    ensure!(mounted(), "no disks are mounted under {}", folder.display());
     running.child.kill()?;
     running.child.wait()?;
     until_gone(&nodes)?;

@@ -1,6 +1,6 @@
 //! A cluster of three sites on each emulated network: it works, and losing a site costs a pause of writes at most.
 
-use std::{fs, path::PathBuf, sync::Arc, time::Duration};
+use std::{fs, path::PathBuf, time::Duration};
 
 use anyhow::{Context, ensure};
 use pacsvault_chaos_live::{
@@ -8,7 +8,7 @@ use pacsvault_chaos_live::{
         Driver,
         local::{Local, MakeWan, Options, Timings},
     },
-    net::{self, Conditions, Host, SiteLatency, Wan},
+    net::{self, Conditions, SiteLatency},
     scenario::Topology,
 };
 use pacsvault_client::{Client, Mode, Source};
@@ -70,16 +70,27 @@ fn works_and_outlives_a_site(make: MakeWan<'_>) -> anyhow::Result<()> {
     round(&local, &client, 3)
 }
 
-#[test]
-fn a_cluster_on_each_network_outlives_a_site() -> anyhow::Result<()> {
+fn latency() -> SiteLatency {
     let pair = |from: &str, to: &str| ((from.to_owned(), to.to_owned()), WAY);
-    let latency: SiteLatency = [pair("a", "b"), pair("a", "c"), pair("b", "c")].into_iter().collect();
-    works_and_outlives_a_site(&|hosts: &[Host]| -> anyhow::Result<Arc<dyn Wan>> { net::proxy(hosts, &latency) })?;
-    if let Some(why) = net::namespaces_refused() {
-        eprintln!("skipped on namespaces: {why}");
-        return Ok(());
+    [pair("a", "b"), pair("a", "c"), pair("b", "c")].into_iter().collect()
+}
+
+mod proxy {
+    use super::*;
+
+    #[test]
+    fn cluster_survives_site_loss() -> anyhow::Result<()> {
+        works_and_outlives_a_site(&|hosts| net::proxy(hosts, &latency()))
     }
-    works_and_outlives_a_site(&|hosts| net::namespaces(hosts, &latency))
+}
+
+mod namespaces {
+    use super::*;
+
+    #[test]
+    fn cluster_survives_site_loss() -> anyhow::Result<()> {
+        works_and_outlives_a_site(&|hosts| net::namespaces(hosts, &latency()))
+    }
 }
 
 #[test]

@@ -20,7 +20,11 @@ use serde_json::{Value, json};
 
 const CLUSTER: ClusterId = ClusterId([7; 16]);
 const TOKEN: &str = "s.token";
-const SOFTHSM: &str = "/usr/lib/softhsm/libsofthsm2.so";
+
+/// Returns the path of SoftHSM's PKCS #11 module.
+fn softhsm_module() -> String {
+    std::env::var("PACSVAULT_TEST_SOFTHSM").expect("PACSVAULT_TEST_SOFTHSM is not set; use `cargo xtask test`")
+}
 
 fn guarded(dir: &Path, provider: Provider) -> PathBuf {
     let path = dir.join(KEYRING);
@@ -118,10 +122,6 @@ fn a_vault_that_is_sealed_stops_writes_then_reads_and_nothing_is_ever_in_clear()
 
 #[test]
 fn a_token_behind_pkcs_11_guards_a_keyring() {
-    if !Path::new(SOFTHSM).exists() {
-        eprintln!("SKIPPED: a keyring on a token: install softhsm2");
-        return;
-    }
     let dir = tempfile::tempdir().expect("a directory");
     let (conf, pin_file) = (dir.path().join("softhsm2.conf"), dir.path().join("pin"));
     fs::write(&conf, format!("directories.tokendir = {}\n", dir.path().display())).expect("written");
@@ -129,6 +129,7 @@ fn a_token_behind_pkcs_11_guards_a_keyring() {
     // The library reads its variable in this very process: a second one has it from its start.
     if std::env::var_os("SOFTHSM2_CONF").is_none() {
         let made = Command::new("softhsm2-util")
+            .args(["--module", &softhsm_module()])
             .args(["--init-token", "--free", "--label", "hospital", "--pin", "1234", "--so-pin", "5678"])
             .env("SOFTHSM2_CONF", &conf)
             .output()
@@ -140,11 +141,12 @@ fn a_token_behind_pkcs_11_guards_a_keyring() {
             .output()
             .expect("it runs");
         assert!(again.status.success(), "{}", String::from_utf8_lossy(&again.stderr));
+        assert!(String::from_utf8_lossy(&again.stdout).contains(" 1 passed"), "the child process ran no test");
         return;
     }
     make_key();
     let token = |key: &str| Provider::Pkcs11 {
-        module: SOFTHSM.into(),
+        module: softhsm_module().into(),
         token: "hospital".to_owned(),
         key: key.to_owned(),
         pin_file: pin_file.clone(),
@@ -165,7 +167,7 @@ fn make_key() {
         session::UserType,
         types::AuthPin,
     };
-    let library = Pkcs11::new(SOFTHSM).expect("a library");
+    let library = Pkcs11::new(softhsm_module()).expect("a library");
     library.initialize(CInitializeArgs::new(CInitializeFlags::OS_LOCKING_OK)).expect("begins");
     let slot = library.get_slots_with_initialized_token().expect("slots")[0];
     let session = library.open_rw_session(slot).expect("a session");

@@ -1,0 +1,78 @@
+//! Runs Cargo with the settings that let all commands share compiled artifacts.
+//!
+//! Every build selects the whole workspace, even for one binary. Cargo derives the features of dependencies from the
+//! selected packages, so a narrower selection would compile many dependencies a second time.
+
+use std::{env, path::PathBuf, process::Command};
+
+use crate::{rocksdb, tools};
+
+/// The binaries that users install.
+pub const PRODUCT_BINARIES: [&str; 3] = ["pacsvault-node", "pacsvault", "pacsvault-gateway"];
+/// Names a directory of existing product binaries to use instead of building them.
+pub const BIN_DIR_VARIABLE: &str = "PACSVAULT_BIN_DIR";
+
+/// What a build is for, which determines the Cargo profile and how RocksDB is linked.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Build {
+    /// The `dev` profile with the prebuilt RocksDB, for the demo, the tests and the lints.
+    Development,
+    /// The `release` profile with the prebuilt RocksDB, for measurements.
+    Benchmark,
+    /// The `release` profile with RocksDB linked statically, for images and packages.
+    Distribution,
+}
+
+impl Build {
+    /// Returns a Cargo command such as `build` or `clippy` for the whole workspace.
+    pub fn cargo(self, subcommand: &str) -> Command {
+        let mut command = tools::cargo_command();
+        command.args([subcommand, "--workspace"]);
+        if self != Self::Development {
+            command.arg("--release");
+        }
+        self.select_rocksdb(&mut command);
+        command
+    }
+
+    /// Sets the environment that selects the RocksDB library for a command that invokes Cargo.
+    pub fn select_rocksdb(self, command: &mut Command) {
+        let lib_dir = match self {
+            Self::Development | Self::Benchmark => rocksdb::prebuilt_lib_dir(),
+            Self::Distribution => None,
+        };
+        match lib_dir {
+            Some(directory) => command.env(rocksdb::LIB_DIR_VARIABLE, directory),
+            None => command.env_remove(rocksdb::LIB_DIR_VARIABLE),
+        };
+    }
+
+    /// Returns the name of the profile's directory within a target directory.
+    pub fn directory_name(self) -> &'static str {
+        match self {
+            Self::Development => "debug",
+            Self::Benchmark | Self::Distribution => "release",
+        }
+    }
+
+    /// Returns the directory that contains the product binaries.
+    pub fn bin_dir(self) -> PathBuf {
+        env::var_os(BIN_DIR_VARIABLE).map_or_else(|| tools::target().join(self.directory_name()), PathBuf::from)
+    }
+
+    /// Builds the product binaries, unless `PACSVAULT_BIN_DIR` names existing ones.
+    pub fn product(self) -> anyhow::Result<()> {
+        if env::var_os(BIN_DIR_VARIABLE).is_some() {
+            return Ok(());
+        }
+        let selection = PRODUCT_BINARIES.into_iter().flat_map(|binary| ["--bin", binary]);
+        tools::run(self.cargo("build").args(selection))
+    }
+
+    /// Builds one binary of the workspace and runs it.
+    pub fn run(self, binary: &str, arguments: &[String]) -> anyhow::Result<()> {
+        tools::run(self.cargo("build").args(["--bin", binary]))?;
+        let path = tools::target().join(self.directory_name()).join(binary);
+        tools::run(Command::new(path).args(arguments).current_dir(tools::root()))
+    }
+}

@@ -1,0 +1,363 @@
+//! External tools and machine capabilities that tests and checks need, and what happens when one is unavailable.
+//!
+//! A test never checks for its own prerequisites: if one is missing, the test fails. To let contributors work without
+//! root or without every tool, `cargo xtask test` deselects the affected tests and reports them as skipped. A mistake in
+//! the table below therefore causes a failure, never a false pass. When `CI` is set, every skip is an error.
+//!
+//! A tool that already works on this machine is used as it is. Other tools are installed in the per-user cache and
+//! started through launcher scripts in [`cache::bin_dir`].
+
+use std::{
+    env, fs,
+    os::unix::fs::PermissionsExt,
+    path::{Path, PathBuf},
+};
+
+use anyhow::{Context, bail, ensure};
+
+use crate::{cache, conda, debian, tools};
+
+/// Cache entry of the Python virtual environment, and the packages in it.
+const PYTHON_ENTRY: &str = "python";
+const PYTHON_REQUIREMENTS: &str = include_str!("../../tests/requirements.txt");
+
+/// Something that tests or checks need.
+pub struct Prerequisite {
+    /// The name in messages, and of the cache entry for Debian packages.
+    pub name: &'static str,
+    /// A shell command that succeeds if the prerequisite is usable. It runs with [`environment`].
+    probe: &'static str,
+    source: Source,
+    /// A nextest filterset that matches the tests that need the prerequisite.
+    pub tests: &'static str,
+}
+
+/// How to obtain a prerequisite that is missing.
+enum Source {
+    /// Debian packages, which are unpacked but not installed.
+    Debian {
+        packages: &'static [&'static str],
+        /// Paths of the programs that get launchers. A directory stands for all programs in it.
+        programs: &'static [&'static str],
+        /// Shell code that tells the programs where their files are. `$prefix` is the root of the unpacked files.
+        relocation: &'static str,
+    },
+    /// One program from a conda-forge package.
+    Conda { package: &'static str, version: &'static str, program: &'static str },
+    /// A Cargo subcommand from conda-forge, or compiled from crates.io if that fails.
+    CargoSubcommand { version: &'static str },
+    /// The virtual environment described by `tests/requirements.txt`.
+    Python,
+    /// Only the machine's administrator can provide it.
+    Machine { requirement: &'static str },
+}
+
+const NO_TESTS: &str = "none()";
+
+pub const NEXTEST: Prerequisite = Prerequisite {
+    name: "cargo-nextest",
+    probe: "cargo-nextest nextest show-config version",
+    source: Source::CargoSubcommand { version: "0.9.132" },
+    tests: NO_TESTS,
+};
+
+pub const CARGO_DENY: Prerequisite = Prerequisite {
+    name: "cargo-deny",
+    probe: "cargo-deny --version | grep -vE ' 0\\.([0-9]|1[0-7])\\.'",
+    source: Source::CargoSubcommand { version: "0.19.0" },
+    tests: NO_TESTS,
+};
+
+pub const KUBECTL: Prerequisite = Prerequisite {
+    name: "kubectl",
+    probe: "kubectl version --client | grep -E 'Kustomize Version: v[5-9]'",
+    source: Source::Conda { package: "kubernetes-client", version: "1.34.3", program: "kubectl" },
+    tests: NO_TESTS,
+};
+
+pub const SYSTEMD_ANALYZE: Prerequisite = Prerequisite {
+    name: "systemd-analyze",
+    probe: "systemd-analyze --version",
+    source: Source::Machine { requirement: "systemd must be installed" },
+    tests: NO_TESTS,
+};
+
+pub const CHROMIUM: Prerequisite = Prerequisite {
+    name: "chromium",
+    probe: "chromium --version",
+    source: Source::Debian {
+        packages: &["chromium", "fontconfig-config", "fonts-dejavu-core"],
+        programs: &["usr/lib/chromium/chromium"],
+        relocation: r#"export FONTCONFIG_PATH="$prefix/etc/fonts" XDG_DATA_HOME="$prefix/usr/share""#,
+    },
+    tests: NO_TESTS,
+};
+
+const DICOM_DICTIONARY: &str =
+    r#"for file in "$prefix"/usr/share/*dcmtk*/dicom.dic; do [ -f "$file" ] && export DCMDICTPATH="$file"; done"#;
+
+pub const DCMTK: Prerequisite = Prerequisite {
+    name: "dcmtk",
+    probe: "storescu --version",
+    source: Source::Debian { packages: &["dcmtk"], programs: &["usr/bin"], relocation: DICOM_DICTIONARY },
+    tests: "package(pacsvault-tests) & test(/^(backup|bare_restore|dev_cluster|dicom|media|s3)::/)",
+};
+
+pub const PYTHON: Prerequisite = Prerequisite {
+    name: "Python packages",
+    probe: r#""$PACSVAULT_TEST_PYTHON" -c 'import pydicom'"#,
+    source: Source::Python,
+    tests: "(package(pacsvault-tests) & test(/^(dicom|governance|media|s3|share)::|^backup::.*_on_s3_|^cold_tier::a_real_ct\
+            |^tools_of_others::a_client/)) | (package(pacsvault-gateway) & test(/^zip::/) & kind(test))",
+};
+
+pub const PROMTOOL: Prerequisite = Prerequisite {
+    name: "promtool",
+    probe: "promtool --version",
+    source: Source::Debian { packages: &["prometheus"], programs: &["usr/bin/promtool"], relocation: "" },
+    tests: "package(pacsvault-tests) & test(/^metrics::/)",
+};
+
+/// Everything that the tests need.
+pub const FOR_TESTS: &[Prerequisite] = &[
+    DCMTK,
+    PYTHON,
+    PROMTOOL,
+    Prerequisite {
+        name: "orthanc",
+        probe: "Orthanc --version",
+        source: Source::Debian {
+            packages: &["orthanc"],
+            programs: &["usr/sbin/Orthanc"],
+            relocation: DICOM_DICTIONARY,
+        },
+        tests: "package(pacsvault-tests) & test(/^dicom::orthanc_/)",
+    },
+    Prerequisite {
+        name: "rsyslog",
+        probe: r#"echo 'module(load="lmnsd_gtls") action(type="omfile" file="/dev/null")' | rsyslogd -N1 -f /dev/stdin"#,
+        source: Source::Debian {
+            packages: &["rsyslog", "rsyslog-gnutls"],
+            programs: &["usr/sbin/rsyslogd"],
+            relocation: r#"export RSYSLOG_MODDIR="$libraries/rsyslog/""#,
+        },
+        tests: "package(pacsvault-tests) & test(/^governance::rsyslog_/)",
+    },
+    Prerequisite {
+        name: "restic",
+        probe: "restic version",
+        source: Source::Debian { packages: &["restic"], programs: &["usr/bin/restic"], relocation: "" },
+        tests: "package(pacsvault-tests) & test(/^(backup|bare_restore|s3)::/)",
+    },
+    Prerequisite {
+        name: "rclone",
+        probe: "rclone version",
+        source: Source::Debian { packages: &["rclone"], programs: &["usr/bin/rclone"], relocation: "" },
+        tests: "package(pacsvault-tests) & test(/^s3::migration_/)",
+    },
+    Prerequisite {
+        name: "minio",
+        probe: "minio --version",
+        source: Source::Conda { package: "minio-server", version: "2025.01.20.14.49.07", program: "minio" },
+        tests: "package(pacsvault-tests) & test(/^s3::migration_/)",
+    },
+    Prerequisite {
+        name: "jq",
+        probe: "jq --version",
+        source: Source::Debian { packages: &["jq"], programs: &["usr/bin/jq"], relocation: "" },
+        tests: "package(pacsvault-tests) & test(/^(bare_restore|runbooks)::|^s3::migration_/)",
+    },
+    Prerequisite {
+        name: "openssl",
+        probe: "openssl version",
+        source: Source::Debian { packages: &["openssl"], programs: &["usr/bin/openssl"], relocation: "" },
+        tests: "package(pacsvault-tests) & test(/^tools_of_others::openssl_/)",
+    },
+    Prerequisite {
+        name: "openssh",
+        probe: "ssh -V && sshd -V",
+        source: Source::Debian {
+            packages: &["openssh-server", "openssh-client", "libnss-wrapper"],
+            programs: &["usr/sbin/sshd", "usr/bin/ssh", "usr/bin/ssh-keygen"],
+            // The package would create the account that sshd uses for privilege separation. nss_wrapper simulates it.
+            // OpenSSH 9.8 and later also start helper programs from a configurable path.
+            relocation: r#"if [ "${0##*/}" = sshd ]; then
+    { getent passwd "$(id -u)"; echo 'sshd:x:65534:65534::/run/sshd:/usr/sbin/nologin'; } > "$prefix/passwd.$$"
+    mv "$prefix/passwd.$$" "$prefix/passwd"
+    export LD_PRELOAD=libnss_wrapper.so NSS_WRAPPER_PASSWD="$prefix/passwd" NSS_WRAPPER_GROUP=/etc/group
+    helpers="$prefix/usr/lib/openssh"
+    [ -x "$helpers/sshd-session" ] && set -- -o "SshdSessionPath=$helpers/sshd-session" "$@"
+    [ -x "$helpers/sshd-auth" ] && set -- -o "SshdAuthPath=$helpers/sshd-auth" "$@"
+fi"#,
+        },
+        tests: "package(pacsvault-tests) & test(/^backup::.*_on_sftp_/)",
+    },
+    Prerequisite {
+        name: "faketime",
+        probe: r#"test -f "$PACSVAULT_TEST_FAKETIME""#,
+        source: Source::Debian { packages: &["libfaketime"], programs: &[], relocation: "" },
+        tests: "package(pacsvault-tests) & test(/^bad_input::a_node_whose_clock|^s3::no_door_removes/)",
+    },
+    Prerequisite {
+        name: "softhsm",
+        probe: r#"softhsm2-util --version && test -f "$PACSVAULT_TEST_SOFTHSM""#,
+        source: Source::Debian {
+            packages: &["softhsm2", "libsofthsm2"],
+            programs: &["usr/bin/softhsm2-util"],
+            relocation: "",
+        },
+        tests: "package(pacsvault-keys) & test(/^providers::a_token_behind_pkcs_11/)",
+    },
+    Prerequisite {
+        name: "mounts",
+        probe: r#"test "$(id -u)" = 0 && unshare --mount mount -t tmpfs probe /tmp"#,
+        source: Source::Machine { requirement: "mounting a file system requires root" },
+        tests: "(package(pacsvault-tests) & test(/^full_disks::/)) \
+                | (package(pacsvault-chaos-live) & test(/^interrupted::no_node_and_no_mount/))",
+    },
+    Prerequisite {
+        name: "network namespaces",
+        probe: r#"test "$(id -u)" = 0 && test -c /dev/net/tun && unshare --net ip link set lo up"#,
+        source: Source::Machine { requirement: "network namespaces require root, /dev/net/tun and iproute2" },
+        tests: "package(pacsvault-chaos-live) & kind(test) & test(/::namespaces::/)",
+    },
+];
+
+impl Prerequisite {
+    /// Makes the prerequisite usable, installing it in the cache if necessary.
+    pub fn provide(&self) -> anyhow::Result<()> {
+        // The Python environment is always checked against the requirements, which change more often than it breaks.
+        if !matches!(self.source, Source::Python) && self.run_probe().is_ok() {
+            return Ok(());
+        }
+        self.install()?;
+        self.run_probe().context("it was installed but does not run")
+    }
+
+    /// Provides the prerequisite for `check`, and returns whether the check can run. Reports a skip if it cannot.
+    ///
+    /// # Errors
+    /// Fails instead of skipping when `CI` is set.
+    pub fn provide_or_skip(&self, check: &str) -> anyhow::Result<bool> {
+        match self.provide() {
+            Ok(()) => Ok(true),
+            Err(error) => skip(check, &format!("{} is not available: {error:#}", self.name)).map(|()| false),
+        }
+    }
+
+    fn run_probe(&self) -> anyhow::Result<()> {
+        let mut shell = tools::command("sh");
+        shell.args(["-c", self.probe]).envs(environment()).current_dir(tools::root());
+        tools::output(&mut shell).map(drop)
+    }
+
+    fn install(&self) -> anyhow::Result<()> {
+        match self.source {
+            Source::Debian { packages, programs, relocation } => {
+                // Which dependencies are unpacked depends on the installed packages, so a change to those invalidates
+                // the entry.
+                let installed_bytes = fs::metadata("/var/lib/dpkg/status").map_or(0, |status| status.len());
+                let description = format!("{packages:?} {installed_bytes}");
+                let prefix = cache::entry(self.name, &description, |prefix| debian::unpack(packages, prefix))?;
+                write_debian_launchers(&prefix, programs, relocation)
+            }
+            Source::Conda { package, version, program } => {
+                write_launcher(&conda::install(package, version)?.join("bin").join(program), "")
+            }
+            Source::CargoSubcommand { version } => {
+                let prefix = conda::install(self.name, version).or_else(|error| {
+                    eprintln!("note: {} is compiled from source, which takes several minutes: {error:#}", self.name);
+                    cargo_install(self.name, version)
+                })?;
+                write_launcher(&prefix.join("bin").join(self.name), "")
+            }
+            Source::Python => cache::entry(PYTHON_ENTRY, PYTHON_REQUIREMENTS, create_python_environment).map(drop),
+            Source::Machine { requirement } => bail!("{requirement}"),
+        }
+    }
+}
+
+/// Returns whether a test or check that cannot run is an error.
+pub fn skips_are_errors() -> bool {
+    env::var_os("CI").is_some_and(|value| !value.is_empty())
+}
+
+/// Reports that `check` was not run.
+///
+/// # Errors
+/// Fails when `CI` is set.
+pub fn skip(check: &str, reason: &str) -> anyhow::Result<()> {
+    ensure!(!skips_are_errors(), "cannot run {check}, and skipping is not allowed because CI is set: {reason}");
+    println!("SKIPPED {check}: {reason}");
+    Ok(())
+}
+
+/// Returns the path of a program in the Python virtual environment.
+pub fn python_program(name: &str) -> PathBuf {
+    cache::root().join(PYTHON_ENTRY).join("bin").join(name)
+}
+
+/// Returns the variables through which tests find the prerequisites that are not programs on `PATH`.
+pub fn environment() -> [(&'static str, PathBuf); 3] {
+    let library = |entry: &str, file: &str| {
+        let relative = format!("{}/{file}", library_directory());
+        let system = Path::new("/").join(&relative);
+        if system.is_file() { system } else { cache::root().join(entry).join(relative) }
+    };
+    [
+        ("PACSVAULT_TEST_PYTHON", python_program("python")),
+        ("PACSVAULT_TEST_FAKETIME", library("faketime", "faketime/libfaketimeMT.so.1")),
+        ("PACSVAULT_TEST_SOFTHSM", library("softhsm", "softhsm/libsofthsm2.so")),
+    ]
+}
+
+fn library_directory() -> String {
+    format!("usr/lib/{}-linux-gnu", env::consts::ARCH)
+}
+
+fn write_debian_launchers(prefix: &Path, programs: &[&str], relocation: &str) -> anyhow::Result<()> {
+    let libraries = library_directory();
+    let preamble = format!(
+        "prefix={}\nlibraries=\"$prefix/{libraries}\"\n\
+         export LD_LIBRARY_PATH=\"$libraries:$libraries/pulseaudio:$prefix/usr/lib:$prefix/{}\"\n{relocation}\n",
+        tools::shell_quote(prefix),
+        libraries.trim_start_matches("usr/"),
+    );
+    for path in programs.iter().map(|program| prefix.join(program)) {
+        if path.is_dir() {
+            for entry in fs::read_dir(&path)? {
+                write_launcher(&entry?.path(), &preamble)?;
+            }
+        } else {
+            write_launcher(&path, &preamble)?;
+        }
+    }
+    Ok(())
+}
+
+/// Writes a script that runs `preamble` and then replaces itself with `program`, so that signals reach the program.
+fn write_launcher(program: &Path, preamble: &str) -> anyhow::Result<()> {
+    let name = program.file_name().with_context(|| format!("{} is not a program", program.display()))?;
+    let launcher = cache::bin_dir().join(name);
+    fs::create_dir_all(cache::bin_dir())?;
+    fs::write(&launcher, format!("#!/bin/sh\n{preamble}exec {} \"$@\"\n", tools::shell_quote(program)))?;
+    Ok(fs::set_permissions(&launcher, fs::Permissions::from_mode(0o755))?)
+}
+
+fn cargo_install(name: &str, version: &str) -> anyhow::Result<PathBuf> {
+    cache::entry(&format!("{name}-{version}-source"), version, |prefix| {
+        let mut command = tools::cargo_command();
+        tools::run(command.args(["install", "--locked", "--debug", name, "--version", version, "--root"]).arg(prefix))
+    })
+}
+
+fn create_python_environment(prefix: &Path) -> anyhow::Result<()> {
+    let packages = PYTHON_REQUIREMENTS.lines().filter(|line| !line.is_empty() && !line.starts_with('#'));
+    let packages: Vec<&str> = packages.collect();
+    eprintln!("Installing Python packages into {}: {}", prefix.display(), packages.join(" "));
+    tools::output(tools::command("python3").args(["-m", "venv"]).arg(prefix))
+        .context("cannot create a virtual environment; install Python 3.11 or later with its venv module")?;
+    let mut pip = tools::command(prefix.join("bin/python"));
+    pip.args(["-m", "pip", "install", "--quiet", "--disable-pip-version-check", "--no-compile"]);
+    tools::output(pip.args(packages)).map(drop)
+}
