@@ -12,9 +12,9 @@ target=${CARGO_TARGET_DIR:-$PWD/target}
 for program in etcd etcdctl; do
     command -v "$program" >/dev/null || { echo "install it first: apt-get install etcd-server etcd-client" >&2; exit 1; }
 done
-cargo build --release --quiet --workspace --example etcd_bench
-[ -x "$target/release/pacsvault-node" ] && [ -x "$target/release/pacsvault" ] || {
-    echo "build first: cargo build --release -p pacsvault-node -p pacsvault-cli" >&2; exit 1; }
+cargo build --profile benchmark --quiet --workspace --example etcd_bench
+[ -x "$target/benchmark/pacsvault-node" ] && [ -x "$target/benchmark/pacsvault" ] || {
+    echo "build first: cargo build --profile benchmark --workspace --bins" >&2; exit 1; }
 
 mkdir -p "$target/tmp"
 dir=$(mktemp -d "$target/tmp/etcd-XXXXXX")
@@ -47,7 +47,7 @@ run_etcd() {
         sleep 0.2
     done
     # Straight to the leader: the most that etcd can do.
-    "$target/release/examples/etcd_bench" "$leader" "$clients" "$seconds"
+    "$target/benchmark/examples/etcd_bench" "$leader" "$clients" "$seconds"
     for pid in "${pids[@]}"; do kill "$pid" 2>/dev/null || true; done
     wait "${pids[@]}" 2>/dev/null || true
     pids=()
@@ -55,7 +55,7 @@ run_etcd() {
 }
 
 run_pacsvault() {
-    "$target/release/examples/etcd_bench" "$dir/pacsvault" "$clients" "$seconds"
+    "$target/benchmark/examples/etcd_bench" "$dir/pacsvault" "$clients" "$seconds"
 }
 
 echo "etcd: $(etcd --version | head -1); $(nproc) cores; $seconds s each, $rounds rounds in turn"

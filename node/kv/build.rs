@@ -9,5 +9,10 @@ fn main() {
     println!("cargo::rerun-if-env-changed=ROCKSDB_LIB_DIR");
     if let Ok(directory) = std::env::var("ROCKSDB_LIB_DIR") {
         println!("cargo::rustc-link-arg=-Wl,-rpath,{directory}");
+        if std::env::var("PROFILE").is_ok_and(|profile| profile == "release") {
+            println!(
+                "cargo::warning=this build needs the RocksDB in {directory}; unset ROCKSDB_LIB_DIR to distribute it"
+            );
+        }
     }
 }

@@ -149,7 +149,10 @@ fn cost() -> anyhow::Result<()> {
 
 /// Runs a built example.
 fn example(name: &str, arguments: &[&str]) -> anyhow::Result<()> {
-    tools::run(Command::new(tools::target().join("release/examples").join(name)).args(arguments))
+    tools::run(
+        Command::new(tools::target().join(Build::Benchmark.directory_name()).join("examples").join(name))
+            .args(arguments),
+    )
 }
 
 /// What the leader computes, and what many small shards cost a volume.

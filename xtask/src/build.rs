@@ -12,12 +12,12 @@ pub const PRODUCT_BINARIES: [&str; 3] = ["pacsvault-node", "pacsvault", "pacsvau
 /// Names a directory of existing product binaries to use instead of building them.
 pub const BIN_DIR_VARIABLE: &str = "PACSVAULT_BIN_DIR";
 
-/// What a build is for, which determines the Cargo profile and how RocksDB is linked.
+/// The purpose of a build, which determines the Cargo profile and how RocksDB is linked.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Build {
     /// The `dev` profile with the prebuilt RocksDB, for the demo, the tests and the lints.
     Development,
-    /// The `release` profile with the prebuilt RocksDB, for measurements.
+    /// The fully optimized `benchmark` profile with the prebuilt RocksDB, for measurements.
     Benchmark,
     /// The `release` profile with RocksDB linked statically, for images and packages.
     Distribution,
@@ -29,7 +29,7 @@ impl Build {
         let mut command = tools::cargo_command();
         command.args([subcommand, "--workspace"]);
         if self != Self::Development {
-            command.arg("--release");
+            command.args(["--profile", self.directory_name()]);
         }
         self.select_rocksdb(&mut command);
         command
@@ -51,7 +51,8 @@ impl Build {
     pub fn directory_name(self) -> &'static str {
         match self {
             Self::Development => "debug",
-            Self::Benchmark | Self::Distribution => "release",
+            Self::Benchmark => "benchmark",
+            Self::Distribution => "release",
         }
     }
 
@@ -63,6 +64,10 @@ impl Build {
     /// Builds the product binaries, unless `PACSVAULT_BIN_DIR` names existing ones.
     pub fn product(self) -> anyhow::Result<()> {
         if env::var_os(BIN_DIR_VARIABLE).is_some() {
+            eprintln!(
+                "note: {BIN_DIR_VARIABLE} is set, so the binaries in {} are used without rebuilding them",
+                self.bin_dir().display()
+            );
             return Ok(());
         }
         let selection = PRODUCT_BINARIES.into_iter().flat_map(|binary| ["--bin", binary]);

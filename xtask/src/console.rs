@@ -199,8 +199,11 @@ struct Browser {
 impl Browser {
     fn start(dir: &Path, address: &str) -> anyhow::Result<Self> {
         let log = dir.join("chromium.log");
+        let works = |name: &&str| tools::output(tools::command(name).arg("--version")).is_ok();
+        let program = ["chromium", "chromium-browser", "google-chrome"].into_iter().find(works);
+        let program = program.context("Chromium is not installed")?;
         let mut command = tools::command("sh");
-        command.args(["-c", ON_PIPES]).arg(&log).arg("chromium");
+        command.args(["-c", ON_PIPES]).arg(&log).arg(program);
         command.args(["--headless=new", "--remote-debugging-pipe", "--disable-gpu", "--hide-scrollbars"]);
         // Only this machine's own pages are shown; in a container its sandbox cannot be made.
         command.args(["--no-sandbox", "--disable-dev-shm-usage", "--no-first-run"]);

@@ -39,24 +39,40 @@ pub fn unpack(packages: &[&str], prefix: &Path) -> anyhow::Result<()> {
 
 /// Installs build dependencies system-wide, after listing every package that this adds or upgrades. Requires root.
 pub fn install(packages: &[&str]) -> anyhow::Result<()> {
-    tools::output(Command::new("apt-get").arg("update"))?;
+    tools::output(apt_get().arg("update"))?;
     let install = || {
-        let mut command = Command::new("apt-get");
+        let mut command = apt_get();
         command.args(["install", "--yes", "--no-install-recommends", "--no-remove"]).args(packages);
-        // The needrestart hook would otherwise restart services that use an upgraded library.
-        command.env("DEBIAN_FRONTEND", "noninteractive").env("NEEDRESTART_SUSPEND", "1");
+        command.env("DEBIAN_FRONTEND", "noninteractive");
         command
     };
     let plan = tools::output(install().arg("--simulate"))?;
+    // An upgraded library may restart the services that use it. Containers have no service manager that could do so.
+    let upgrades_a_package = plan
+        .lines()
+        .any(|line| line.starts_with("Inst ") && line.split(' ').nth(2).is_some_and(|word| word.starts_with('[')));
+    ensure!(
+        !(upgrades_a_package && Path::new("/run/systemd/system").exists()),
+        "installing the build dependencies would upgrade installed packages, which may restart services. Install them \
+         yourself and try again:\n\n    apt-get install --no-install-recommends {}",
+        packages.join(" ")
+    );
     eprintln!("Installing Debian packages that the build needs: {}", planned_packages(&plan).join(" "));
     tools::output(&mut install())?;
     Ok(())
 }
 
+/// Returns an `apt-get` command without the system's hooks, some of which start services such as PackageKit.
+fn apt_get() -> Command {
+    let mut command = Command::new("apt-get");
+    command.arg("--config-file").arg(tools::root().join("xtask/apt.conf"));
+    command
+}
+
 /// Returns an `apt-get` command that keeps its package lists in the per-user cache.
 fn private_apt_get() -> Command {
     let state = cache::root().join("apt");
-    let mut command = Command::new("apt-get");
+    let mut command = apt_get();
     command.arg("-o").arg(format!("Dir::State::Lists={}", state.join("lists").display()));
     command.arg("-o").arg(format!("Dir::Cache={}", state.display()));
     command.args(["-o", "Debug::NoLocking=true"]);

@@ -33,6 +33,8 @@ mod tools;
 mod units;
 mod watch;
 
+use std::process::ExitCode;
+
 use build::Build;
 use clap::{Parser, Subcommand};
 
@@ -86,8 +88,18 @@ enum Command {
     Image(image::Options),
 }
 
-fn main() -> anyhow::Result<()> {
-    match Arguments::parse().command {
+fn main() -> ExitCode {
+    match run(Arguments::parse().command) {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            eprintln!("error: {error:#}");
+            ExitCode::FAILURE
+        }
+    }
+}
+
+fn run(command: Command) -> anyhow::Result<()> {
+    match command {
         Command::Demo(options) => demo::run(&options),
         Command::Build => {
             setup::run()?;

@@ -84,7 +84,7 @@ pub const SYSTEMD_ANALYZE: Prerequisite = Prerequisite {
 
 pub const CHROMIUM: Prerequisite = Prerequisite {
     name: "chromium",
-    probe: "chromium --version",
+    probe: "chromium --version || chromium-browser --version || google-chrome --version",
     source: Source::Debian {
         packages: &["chromium", "fontconfig-config", "fonts-dejavu-core"],
         programs: &["usr/lib/chromium/chromium"],
@@ -107,8 +107,8 @@ pub const PYTHON: Prerequisite = Prerequisite {
     name: "Python packages",
     probe: r#""$PACSVAULT_TEST_PYTHON" -c 'import pydicom'"#,
     source: Source::Python,
-    tests: "(package(pacsvault-tests) & test(/^(dicom|governance|media|s3|share)::|^backup::.*_on_s3_|^cold_tier::a_real_ct\
-            |^tools_of_others::a_client/)) | (package(pacsvault-gateway) & test(/^zip::/) & kind(test))",
+    tests: "package(pacsvault-tests) & test(/^(dicom|governance|media|s3|share)::|^backup::.*_on_s3_|^cold_tier::a_real_ct\
+            |^tools_of_others::a_client/)",
 };
 
 pub const PROMTOOL: Prerequisite = Prerequisite {
@@ -135,7 +135,7 @@ pub const FOR_TESTS: &[Prerequisite] = &[
     },
     Prerequisite {
         name: "rsyslog",
-        probe: r#"echo 'module(load="lmnsd_gtls") action(type="omfile" file="/dev/null")' | rsyslogd -N1 -f /dev/stdin"#,
+        probe: r#"rsyslogd -v && test -f "$PACSVAULT_TEST_RSYSLOG_TLS""#,
         source: Source::Debian {
             packages: &["rsyslog", "rsyslog-gnutls"],
             programs: &["usr/sbin/rsyslogd"],
@@ -217,7 +217,7 @@ fi"#,
     },
     Prerequisite {
         name: "network namespaces",
-        probe: r#"test "$(id -u)" = 0 && test -c /dev/net/tun && unshare --net ip link set lo up"#,
+        probe: r#"test "$(id -u)" = 0 && true </dev/net/tun && ip netns add "pacsvault-probe-$$" && ip netns delete "pacsvault-probe-$$""#,
         source: Source::Machine { requirement: "network namespaces require root, /dev/net/tun and iproute2" },
         tests: "package(pacsvault-chaos-live) & kind(test) & test(/::namespaces::/)",
     },
@@ -297,8 +297,8 @@ pub fn python_program(name: &str) -> PathBuf {
     cache::root().join(PYTHON_ENTRY).join("bin").join(name)
 }
 
-/// Returns the variables through which tests find the prerequisites that are not programs on `PATH`.
-pub fn environment() -> [(&'static str, PathBuf); 3] {
+/// Returns the variables through which tests and probes find the prerequisites that are not programs on `PATH`.
+pub fn environment() -> [(&'static str, PathBuf); 4] {
     let library = |entry: &str, file: &str| {
         let relative = format!("{}/{file}", library_directory());
         let system = Path::new("/").join(&relative);
@@ -307,6 +307,7 @@ pub fn environment() -> [(&'static str, PathBuf); 3] {
     [
         ("PACSVAULT_TEST_PYTHON", python_program("python")),
         ("PACSVAULT_TEST_FAKETIME", library("faketime", "faketime/libfaketimeMT.so.1")),
+        ("PACSVAULT_TEST_RSYSLOG_TLS", library("rsyslog", "rsyslog/lmnsd_gtls.so")),
         ("PACSVAULT_TEST_SOFTHSM", library("softhsm", "softhsm/libsofthsm2.so")),
     ]
 }

@@ -17,6 +17,9 @@ use crate::{
 /// A test prints this prefix and the name of a crash point after it has crashed there.
 const CRASH_MARKER: &str = "CRASH-CROSSED ";
 
+/// Functions named `child` are not tests. They are the entry points of the processes that crash tests start.
+const CHILD_ENTRY_POINTS: &str = "test(/(^|::)child$/)";
+
 /// Which tests to run, and how.
 pub struct Selection {
     /// A nextest filterset.
@@ -77,6 +80,9 @@ pub fn run(selection: &Selection) -> anyhow::Result<Results> {
         results.skipped.extend(tests);
     }
     println!(
+        "Nextest's summary counts tests that were not selected, such as those for --full, as skipped. The result is:"
+    );
+    println!(
         "tests: {} passed, {} failed, {} skipped",
         results.passed.len(),
         results.failed.len(),
@@ -107,10 +113,14 @@ fn provide_prerequisites(selection: &Selection) -> anyhow::Result<Vec<(&'static 
 
 fn nextest(subcommand: &str, selection: &Selection, filterset: &str) -> Command {
     let mut command = tools::command("cargo-nextest");
-    command.current_dir(tools::root()).args(["nextest", subcommand, "--workspace", "--filterset", filterset]);
+    command.current_dir(tools::root()).args(["nextest", subcommand, "--workspace", "--filterset"]);
+    command.arg(format!("({filterset}) - {CHILD_ENTRY_POINTS}"));
     command.arg(if selection.unit_tests_only { "--lib" } else { "--tests" });
     if selection.full {
         command.args(["--run-ignored", "all"]);
+    }
+    if selection.full || prerequisites::skips_are_errors() {
+        command.env_remove("PACSVAULT_SIM_SEEDS").env_remove("PROPTEST_CASES");
     }
     Build::Development.select_rocksdb(&mut command);
     command.env(BIN_DIR_VARIABLE, Build::Development.bin_dir());

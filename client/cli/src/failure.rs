@@ -154,7 +154,8 @@ fn hint_of(fault: &Fault) -> Option<&'static str> {
 impl From<config::Error> for Failure {
     fn from(error: config::Error) -> Self {
         let hint = "`pacsvault help` lists all settings; a file looks like: endpoints = [\"10.1.0.5:7400\"], ca = \"ca.pem\", \
-                    cert = \"gateway-main.pem\", key = \"gateway-main.key\"";
+                    cert = \"gateway-main.pem\", key = \"gateway-main.key\". To use a local cluster, run `pacsvault dev` \
+                    and wait until it is ready";
         Self { code: "PV-CONFIG", message: error.to_string(), hint: Some(hint.to_owned()), exit: Exit::Usage }
     }
 }

@@ -138,7 +138,7 @@ fn seated(members: &[Member]) -> anyhow::Result<Vec<(&Member, Seat)>> {
 /// A program that is a client. What the shell of this process says of a vault is meant for another one.
 fn client_of(program: impl AsRef<OsStr>) -> Command {
     let mut command = Command::new(program);
-    for name in ["CONFIG", "ENDPOINTS", "CA", "CERT", "KEY", "KEYRING", "SITE", "TENANT"] {
+    for name in ["CONFIG", "ENDPOINTS", "CA", "CERT", "KEY", "KEYRING", "SITE", "TENANT", "TOKEN"] {
         command.env_remove(format!("PACSVAULT_{name}"));
     }
     command

@@ -284,7 +284,7 @@ fn a_stranger_node_is_not_let_in_and_is_told_why() -> anyhow::Result<()> {
         let home = bed.cluster.dir.join("z1");
         std::fs::create_dir_all(&home)?;
         let text = std::fs::read_to_string(&bed.cluster.nodes[0].config)?;
-        let free = std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?.to_string();
+        let free = format!("127.0.0.1:{}", pacsvault_harness::free_ports(1)?[0]);
         let text = text
             .replace("\"a1\"", "\"z1\"")
             .replace("../pki/node-a1", "../other/node-z1")

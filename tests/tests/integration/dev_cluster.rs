@@ -101,6 +101,7 @@ fn stored_study_survives_site_outage_and_restart() -> Result<()> {
     assert_retrievable()?;
     cluster.run(&["dev", "restart", "a", "--down-for", "100ms"])?;
     cluster.run(&["dev", "stop", "c2", "--wipe"])?;
+    installation.fails(&["dev", "stop", "b1", "--wipe"], &["while node c2 is stopped"])?;
     let access_key = cluster.info["s3"].clone();
     cluster.run(&["dev", "shutdown"])?;
     drop(cluster);

@@ -172,7 +172,7 @@ fn what_is_in_use_is_not_shared() -> anyhow::Result<()> {
         fs::write(&path, apart(&text))?;
         says(&refused(&bed.cluster.bin, &path)?, &["cannot listen on", &node.address, "in use"])?;
         // The directories, under other ports.
-        let free = std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?.to_string();
+        let free = format!("127.0.0.1:{}", pacsvault_harness::free_ports(1)?[0]);
         let text = text.replace(&node.address, &free).replace(&node.ops, "127.0.0.1:2");
         fs::write(&path, text.replace("data_dir = \"data\"", other_data))?;
         says(&refused(&bed.cluster.bin, &path)?, &["another process", "volume"])?;

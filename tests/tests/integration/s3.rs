@@ -22,6 +22,7 @@ fn judged(nodes: usize, parts: &[&str]) -> anyhow::Result<()> {
         let pids = cluster.nodes.iter().filter_map(|node| Some(format!("{}={}", node.name, cluster.pid(&node.name)?)));
         let mut judge = Command::new(python);
         judge.arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/tools/s3_door.py"));
+        judge.env("SPARE_PORT", free_ports(1)?[0].to_string());
         eprint!("{}", output(judge.arg(parts.join(",")).arg(&cluster.bin).arg(&cluster.dir).args(pids))?);
         Ok(())
     })

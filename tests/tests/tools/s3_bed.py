@@ -18,6 +18,7 @@ PARTS, PROGRAMS, CLUSTER, *PIDS = sys.argv[1:]
 DOCS = Path(__file__).resolve().parents[3] / "docs"
 os.chdir(CLUSTER)
 FULL, MIB = os.environ.get("PACSVAULT_FULL", "0") not in ["", "0"], 1 << 20
+LIBFAKETIME = os.environ["PACSVAULT_TEST_FAKETIME"]
 # What the shell says of other stores and vaults is not meant for this one.
 for name in [name for name in os.environ if name.startswith(("AWS_", "RCLONE_", "RESTIC_", "PACSVAULT_"))]:
     del os.environ[name]

@@ -22,8 +22,8 @@ from hashlib import md5, sha1, sha256
 from pathlib import Path
 
 from awscrt.checksums import crc32c, crc64nvme
-from s3_bed import DOCS, FULL, GATEWAYS, MIB, PARTS, PIDS, PLAIN, SECURE, Bucket
-from s3_bed import client, contents, eventually, folder, http, key_pair, needs, outcome, refused, run, vault
+from s3_bed import DOCS, FULL, GATEWAYS, LIBFAKETIME, MIB, PARTS, PIDS, PLAIN, SECURE, Bucket
+from s3_bed import client, contents, eventually, folder, http, key_pair, outcome, refused, run, vault
 
 KEYS = key_pair("app")
 S3, OVER_TLS = client(KEYS), client(KEYS, SECURE)
@@ -318,8 +318,7 @@ def started(*words, env={}):
 @contextlib.contextmanager
 def old_store():
     """Starts a MinIO server to migrate from."""
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        address = "%s:%d" % free.getsockname()
+    address = "127.0.0.1:" + os.environ["SPARE_PORT"]
     root = {"MINIO_ROOT_USER": "root", "MINIO_ROOT_PASSWORD": "secret-of-root", "MINIO_BROWSER": "off", "MINIO_UPDATE": "off"}
     with started("minio", "server", "minio", "--address", address, env=root):
         yield "http://" + address, {"AWS_ACCESS_KEY_ID": "root", "AWS_SECRET_ACCESS_KEY": "secret-of-root"}
@@ -438,7 +437,7 @@ def expire_early(it, left):
     it.put_bucket_lifecycle_configuration(LifecycleConfiguration={"Rules": [rule]})
     table = re.search(r"\[vault\]\n.*?(?=\n\[)", Path("plain/gateway.toml").read_text(), re.S)[0]
     Path("plain/ahead.toml").write_text(table + '\n[s3]\nlisten = "127.0.0.1:0"\nlifecycle_every_s = 1\n')
-    clock = {"LD_PRELOAD": os.environ["PACSVAULT_TEST_FAKETIME"], "FAKETIME": "+4d", "FAKETIME_DONT_FAKE_MONOTONIC": "1"}
+    clock = {"LD_PRELOAD": LIBFAKETIME, "FAKETIME": "+4d", "FAKETIME_DONT_FAKE_MONOTONIC": "1"}
     with started("pacsvault-gateway", "--config", "plain/ahead.toml", env=clock):
         eventually("old versions expire", lambda: len(it.list_object_versions()["Versions"]) <= left)
     it.delete_bucket_lifecycle()

@@ -7,8 +7,9 @@ use clap::{Args, Subcommand};
 use super::values::parse_span;
 
 pub const AFTER_HELP: &str = "\
-The cluster has three sites (a, b and c) with two nodes each (a1, a2, b1, ...) and one gateway. It listens on
-127.0.0.1 only and runs until you press Ctrl-C. All nodes share one machine, so do not store real patient data.
+The cluster has three sites (a, b and c) with two nodes each (a1, a2, b1, ...) and one gateway. \
+It listens on 127.0.0.1 only and runs until you press Ctrl-C. All nodes share one machine, so do not store real \
+patient data.
 
 While it runs, other pacsvault commands use it unless you have configured another cluster.
 
@@ -20,8 +21,8 @@ Examples:
 
 #[derive(Debug, Args)]
 pub struct Dev {
-    /// Directory that keeps the cluster across restarts. With a subcommand, selects the running cluster to control
-    /// [default: a temporary directory]
+    /// Data directory of the cluster. Without it, a new cluster uses a temporary directory, and a subcommand controls
+    /// the cluster that was started first
     #[arg(long, global = true, value_name = "DIR")]
     pub data_dir: Option<PathBuf>,
     /// First of the 16 consecutive ports that the cluster listens on [default: 11112, or the port that the data
@@ -35,7 +36,10 @@ pub struct Dev {
 #[derive(Debug, Subcommand)]
 pub enum DevCommand {
     /// Show the addresses, example commands and processes of the running cluster
-    #[command(after_help = "Examples:\n  pacsvault dev info\n  pacsvault dev info --json | jq -r .dicomweb_url")]
+    #[command(
+        alias = "status",
+        after_help = "Examples:\n  pacsvault dev info\n  pacsvault dev info --json | jq -r .dicomweb_url"
+    )]
     Info,
     /// Simulate a failure by killing the processes of a site or node with SIGKILL
     #[command(

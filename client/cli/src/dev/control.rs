@@ -23,9 +23,11 @@ use tokio::{
     net::{UnixListener, UnixStream},
 };
 
-use super::{directory::RUN_DIRECTORY, failure, info::ClusterInfo};
+use super::{failure, info::ClusterInfo};
 use crate::{failure::Failure, output::shown};
 
+/// The subdirectory of the data directory that contains the socket.
+pub const RUN_DIRECTORY: &str = "run";
 const MAX_MESSAGE_BYTES: u64 = 256 << 10;
 /// How long a client waits for a response. This exceeds the time that a shutdown may take.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -53,8 +55,13 @@ pub fn listen(data_dir: &Path) -> Result<UnixListener, Failure> {
 /// Sends a request to the cluster in `data_dir`.
 pub async fn call(data_dir: &Path, request: &Request) -> Result<ClusterInfo, Failure> {
     let stream = connect(data_dir).map_err(|error| {
-        failure(format!("no development cluster is running in {}: {error}", shown(data_dir)))
-            .hint("start one with `pacsvault dev --data-dir DIR`, and wait until it is ready")
+        let data_dir = shown(data_dir);
+        if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::ConnectionRefused) {
+            failure(format!("no development cluster is running in {data_dir}, or it is still starting"))
+                .hint(format!("run `pacsvault dev --data-dir {data_dir}`, and wait until it reports that it is ready"))
+        } else {
+            failure(format!("cannot connect to the development cluster in {data_dir}: {error}"))
+        }
     })?;
     let exchange = async {
         stream.set_nonblocking(true)?;

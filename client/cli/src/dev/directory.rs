@@ -6,6 +6,7 @@
 //! gateway-client.toml   Client configuration with a gateway certificate
 //! gateway.toml          Configuration of the gateway
 //! base-port             The first port of the cluster
+//! initialized           Exists once all nodes have joined the cluster for the first time
 //! s3-access-key.json    The S3 credentials
 //! pki/                  Certificates and encryption keys
 //! nodes/NAME/           Configuration, catalog and volume of each node
@@ -29,6 +30,7 @@ use pacsvault_files::{Lock, Taken};
 use tempfile::TempDir;
 
 use super::{
+    control::{self, RUN_DIRECTORY},
     failure,
     processes::run_cli,
     topology::{self, DEFAULT_BASE_PORT, GATEWAY, NODES, Ports},
@@ -37,7 +39,6 @@ use crate::{failure::Failure, output::shown};
 
 pub const OPERATOR_CONFIG: &str = "pacsvault.toml";
 pub const GATEWAY_CLIENT_CONFIG: &str = "gateway-client.toml";
-pub const RUN_DIRECTORY: &str = "run";
 const LOCK_FILE: &str = "pacsvault-dev.lock";
 const BASE_PORT_FILE: &str = "base-port";
 /// Development certificates are not renewed, so they are valid for ten years.
@@ -77,7 +78,8 @@ impl DataDirectory {
             Ok(lock) => Ok(Self { path, _lock: lock, temporary }),
             Err(TryLockError::WouldBlock) => {
                 let message = format!("a development cluster is already running in {}", shown(&path));
-                Err(failure(message).hint("stop it with Ctrl-C or `pacsvault dev shutdown --data-dir DIR`"))
+                Err(failure(message)
+                    .hint(format!("stop it with Ctrl-C or `pacsvault dev shutdown --data-dir {}`", shown(&path))))
             }
             Err(TryLockError::Error(error)) => Err(Failure::file("lock", &lock_path, &error)),
         }
@@ -97,7 +99,11 @@ impl DataDirectory {
     pub fn select_ports(&self, requested: Option<u16>) -> Result<Ports, Failure> {
         if !self.has_nodes() {
             let ports = Ports { base: requested.unwrap_or(DEFAULT_BASE_PORT) };
-            let hint = "stop the process that uses the port, or choose other ports, for example with --base-port 21000";
+            let hint = if control::default_cluster().is_some() {
+                "a development cluster is already running; see `pacsvault dev info`, or start another one with --base-port"
+            } else {
+                "stop the process that uses the port, or choose other ports, for example with --base-port 21000"
+            };
             return ports.check_available().map(|()| ports).map_err(|failure| failure.hint(hint));
         }
         let path = self.path.join(BASE_PORT_FILE);

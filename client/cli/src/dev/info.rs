@@ -60,24 +60,35 @@ pub struct ProcessInfo {
 }
 
 impl ClusterInfo {
+    /// Returns how many of the named processes are running.
+    pub fn running_count(&self, names: &[&str]) -> usize {
+        let is_running = |process: &&ProcessInfo| process.pid.is_some() && names.contains(&process.name.as_str());
+        self.processes.iter().filter(is_running).count()
+    }
+
+    /// Returns the shell commands that make other `pacsvault` commands use this cluster.
+    pub fn selection_commands(&self) -> String {
+        let config = self.config.to_string_lossy().replace('\'', r"'\''");
+        format!(
+            "unset PACSVAULT_ENDPOINTS PACSVAULT_CA PACSVAULT_CERT PACSVAULT_KEY PACSVAULT_KEYRING PACSVAULT_TOKEN\n\
+             export PACSVAULT_CONFIG='{config}'"
+        )
+    }
+
     /// Returns example commands, each with a description. `needs_export` adds the command that selects this cluster.
     pub fn examples(&self, needs_export: bool) -> Vec<(&'static str, String)> {
         let Dicom { host, port, ae_title } = &self.dicom;
         let AccessKey { access_key_id, secret_access_key } = &self.s3.access_key;
         let mut examples = Vec::new();
         if needs_export {
-            let config = self.config.to_string_lossy().replace('\'', r"'\''");
             examples.push((
                 "Select this cluster. Without this step, pacsvault commands do not use it",
-                format!(
-                    "unset PACSVAULT_ENDPOINTS PACSVAULT_CA PACSVAULT_CERT PACSVAULT_KEY PACSVAULT_KEYRING\n\
-                     export PACSVAULT_CONFIG='{config}'"
-                ),
+                self.selection_commands(),
             ));
         }
         examples.extend([
-            ("Store a synthetic study", "pacsvault sample study --slices 20 && pacsvault put study".to_owned()),
-            ("Send DICOM files with DCMTK", format!("storescu -aec {ae_title} {host} {port} +sd study")),
+            ("Store a synthetic study", "pacsvault sample first-study --slices 20 --seed 101 && pacsvault put first-study".to_owned()),
+            ("Send DICOM files with DCMTK", format!("pacsvault sample second-study --slices 20 --seed 102\nstorescu -aec {ae_title} {host} {port} +sd second-study")),
             ("Search with DICOMweb", format!("curl {}/studies", self.dicomweb_url)),
             (
                 "List studies with S3",

@@ -9,6 +9,7 @@ mod directory;
 mod info;
 mod processes;
 mod readiness;
+mod signals;
 mod supervisor;
 mod topology;
 
@@ -21,7 +22,12 @@ use std::{
 use pacsvault_client::{Settings, config::ENV_CONFIG};
 use serde_json::json;
 
-use self::{control::Request, directory::OPERATOR_CONFIG, info::ClusterInfo};
+use self::{
+    control::Request,
+    directory::OPERATOR_CONFIG,
+    info::{ClusterInfo, ProcessInfo},
+    signals::TerminationSignals,
+};
 use crate::{
     Context,
     args::dev::{Dev, DevCommand},
@@ -51,23 +57,29 @@ pub async fn run(context: &Context, args: Dev) -> Result<(), Failure> {
             print_info(context, &info, |summary| format!("{summary}\n\n{}", info.process_table()));
         }
         DevCommand::Stop { target, wipe } => {
+            let names = topology::resolve_target(&target)?;
+            let was_running = control::call(&data_dir, &Request::Info).await?.running_count(&names) > 0;
             let info = stop(&data_dir, &target, wipe).await?;
-            let next_step = if wipe {
+            let description = describe_target(&target);
+            let text = if wipe {
                 format!(
-                    "Its data has been deleted. To replace it, run `pacsvault remove {target} --gone --yes --wait` once \
-                     `pacsvault status` shows it as down, and then `pacsvault dev start {target}`."
+                    "Stopped {description} and deleted its data. To replace it, wait 10 seconds and then run:\n  \
+                     pacsvault remove {target} --gone --yes --wait\n  pacsvault dev start {target}"
                 )
+            } else if was_running {
+                format!("Stopped {description}. Run `pacsvault dev start {target}` to start it again.")
             } else {
-                format!("Run `pacsvault dev start {target}` to start it again.")
+                format!("Nothing was stopped, because {description} is not running.")
             };
-            context.out.either(&json!(info), || format!("Stopped {}. {next_step}", describe_target(&target)));
+            print_result(context, &info, &text);
         }
         DevCommand::Start { target } => start(context, &data_dir, &target).await?,
         DevCommand::Restart { target, down_for } => {
+            let mut signals = TerminationSignals::install()?;
             stop(&data_dir, &target, false).await?;
             remark(format!("Stopped {} for {}.", describe_target(&target), span_text(down_for.as_secs().max(1))));
-            // Ctrl-C only ends the outage early, so that the target is not left stopped by accident.
-            let _ = tokio::time::timeout(down_for, tokio::signal::ctrl_c()).await;
+            // A signal only ends the outage early, so that the target is not left stopped by accident.
+            let _ = tokio::time::timeout(down_for, signals.received()).await;
             start(context, &data_dir, &target).await?;
         }
         DevCommand::Shutdown => {
@@ -88,7 +100,12 @@ pub fn apply_fallback(settings: Settings, config_flag: Option<&Path>) -> Result<
         return Ok(settings);
     }
     let Some(data_dir) = control::default_cluster() else { return Ok(settings) };
-    NOTICE.call_once(|| remark(format!("note: using the development cluster in {}", shown(&data_dir))));
+    NOTICE.call_once(|| {
+        remark(format!(
+            "note: no cluster is configured, so this command uses the development cluster in {}",
+            shown(&data_dir)
+        ))
+    });
     Ok(settings.or(Settings::from_file(&data_dir.join(OPERATOR_CONFIG))?))
 }
 
@@ -107,20 +124,18 @@ fn named_config(config_flag: Option<&Path>) -> Option<PathBuf> {
 /// development cluster that other commands are configured to use, else the default one.
 fn select_cluster(context: &Context, data_dir: Option<PathBuf>) -> Result<PathBuf, Failure> {
     if let Some(data_dir) = data_dir {
-        return data_dir.canonicalize().map_err(|error| Failure::file("open", &data_dir, &error));
+        return Ok(data_dir);
     }
     let settings = Settings::default().gather(context.global.config.as_deref())?;
-    let configured = settings.ca.and_then(|ca| Some(ca.canonicalize().ok()?.parent()?.parent()?.to_owned()));
-    configured.filter(|path| directory::is_data_directory(path)).or_else(control::default_cluster).ok_or_else(|| {
-        failure("no development cluster is running")
+    configured_data_dir(&settings).or_else(control::default_cluster).ok_or_else(|| {
+        failure("no development cluster is running, or it is still starting")
             .hint("start one with `pacsvault dev`, or select one with --data-dir")
     })
 }
 
 /// Prints `info` as JSON, or as the text that `frame` builds around its summary.
 fn print_info(context: &Context, info: &ClusterInfo, frame: impl FnOnce(String) -> String) {
-    let is_configured = Settings::default().gather(None).map_or(true, |settings| refers_to_cluster(&settings, None));
-    let needs_export = is_configured || control::default_cluster().as_ref() != Some(&info.data_dir);
+    let needs_export = !is_selected(info);
     let examples = info.examples(needs_export).into_iter();
     let mut value = json!(info);
     value["examples"] =
@@ -128,17 +143,53 @@ fn print_info(context: &Context, info: &ClusterInfo, frame: impl FnOnce(String) 
     context.out.either(&value, || frame(info.summary(needs_export)));
 }
 
+/// Prints the result of a subcommand. `text` suggests further commands, which must not reach another cluster by accident.
+fn print_result(context: &Context, info: &ClusterInfo, text: &str) {
+    if !context.out.json && !is_selected(info) {
+        remark(format!(
+            "warning: other pacsvault commands in this shell do not use the development cluster in {}. Select it before \
+             you run them:\n{}\n",
+            shown(&info.data_dir),
+            info.selection_commands()
+        ));
+    }
+    context.out.either(&json!(info), || text.to_owned());
+}
+
+/// Returns whether a `pacsvault` command without flags would connect to this cluster.
+fn is_selected(info: &ClusterInfo) -> bool {
+    let Ok(settings) = Settings::default().gather(None) else { return false };
+    if !refers_to_cluster(&settings, None) {
+        return control::default_cluster().as_ref() == Some(&info.data_dir);
+    }
+    // A client connects only to nodes whose certificates its CA has signed, so the CA identifies the cluster.
+    configured_data_dir(&settings).as_ref() == Some(&info.data_dir)
+}
+
+/// Returns the data directory of the development cluster whose CA certificate `settings` names.
+fn configured_data_dir(settings: &Settings) -> Option<PathBuf> {
+    let ca = settings.ca.as_ref()?.canonicalize().ok()?;
+    Some(ca.parent()?.parent()?.to_owned()).filter(|path| directory::is_data_directory(path))
+}
+
 async fn stop(data_dir: &Path, target: &str, wipe: bool) -> Result<ClusterInfo, Failure> {
     topology::resolve_target(target)?;
     if wipe && !topology::NODES.contains(&target) {
         return Err(Failure::usage(format!("cannot wipe {target}: --wipe applies to a single node, such as a1")));
     }
-    control::call(data_dir, &Request::Stop { target: target.to_owned(), wipe }).await
+    let info = control::call(data_dir, &Request::Stop { target: target.to_owned(), wipe }).await?;
+    if info.running_count(&topology::NODES) <= topology::NODES.len() / 2 {
+        remark(
+            "warning: at least half of the nodes are stopped. Reads and writes may fail until you start some again.",
+        );
+    }
+    Ok(info)
 }
 
 /// Starts the processes of `target`, and waits until each is serving requests.
 async fn start(context: &Context, data_dir: &Path, target: &str) -> Result<(), Failure> {
     let names = topology::resolve_target(target)?;
+    let was_running = control::call(data_dir, &Request::Info).await?.running_count(&names) == names.len();
     let mut info = control::call(data_dir, &Request::Start { target: target.to_owned() }).await?;
     let client = readiness::connect(data_dir)?;
     let started_at = Instant::now();
@@ -152,17 +203,33 @@ async fn start(context: &Context, data_dir: &Path, target: &str) -> Result<(), F
                 break;
             }
             if process.pid.is_none() || started_at.elapsed() > START_TIMEOUT {
-                let problem = if process.pid.is_none() { "exited" } else { "is running but has not become ready" };
-                return Err(failure(format!("{name} {problem}. {}", processes::describe_log(&process.log))));
+                return Err(start_failure(process));
             }
             tokio::time::sleep(readiness::POLL_INTERVAL).await;
             info = control::call(data_dir, &Request::Info).await?;
         }
     }
-    context.out.either(&json!(info), || {
-        format!("Started {}. Run `pacsvault status --watch` to follow the repair.", describe_target(target))
-    });
+    let description = describe_target(target);
+    let text = if was_running {
+        format!("Nothing was started, because {description} is already running.")
+    } else {
+        format!("Started {description}. Run `pacsvault status --watch` to see the state of the cluster.")
+    };
+    print_result(context, &info, &text);
     Ok(())
+}
+
+fn start_failure(process: &ProcessInfo) -> Failure {
+    let name = &process.name;
+    let log = processes::describe_log(&process.log);
+    if process.pid.is_some() {
+        return failure(format!("{name} is running but did not become ready. {log}"));
+    }
+    if log.contains("[PV-JOIN-REFUSED]") {
+        return failure(format!("cannot start {name}: its data was deleted, but it is still a member of the cluster"))
+            .hint(format!("run `pacsvault remove {name} --gone --yes --wait` against the development cluster first"));
+    }
+    failure(format!("{name} exited. {log}"))
 }
 
 fn describe_target(target: &str) -> String {

@@ -24,9 +24,8 @@ use crate::{failure::Failure, output::shown};
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 /// How much of the end of a log is searched for its last line.
 const LOG_TAIL_BYTES: u64 = 4096;
-/// Variables that configure the connection to a cluster. They take precedence over configuration files, so a child that
-/// inherited them could connect to another cluster.
-const CONNECTION_VARIABLES: [&str; 8] = ["CONFIG", "ENDPOINTS", "CA", "CERT", "KEY", "KEYRING", "SITE", "TENANT"];
+/// How long a `pacsvault` command may take during the startup.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// The running nodes and gateway.
 pub struct Processes {
@@ -109,7 +108,11 @@ pub async fn run_cli<'a>(directory: &Path, arguments: impl IntoIterator<Item = &
     let mut command = child_command(&binary);
     // An empty home directory hides the user's configuration, which may describe a production cluster.
     command.current_dir(directory).env("HOME", directory).args(&arguments);
-    let output = command.output().await.map_err(|error| Failure::file("run", &binary, &error))?;
+    let Ok(output) = tokio::time::timeout(COMMAND_TIMEOUT, command.output()).await else {
+        let seconds = COMMAND_TIMEOUT.as_secs();
+        return Err(failure(format!("`pacsvault {}` did not finish within {seconds} s", arguments.join(" "))));
+    };
+    let output = output.map_err(|error| Failure::file("run", &binary, &error))?;
     if !output.status.success() {
         let cause = String::from_utf8_lossy(&output.stderr);
         return Err(failure(format!("`pacsvault {}` failed: {cause}", arguments.join(" "))));
@@ -137,8 +140,11 @@ pub fn describe_log(path: &Path) -> String {
 fn child_command(binary: &Path) -> Command {
     let mut command = Command::new(binary);
     command.stdin(Stdio::null()).process_group(0).kill_on_drop(true);
-    for name in CONNECTION_VARIABLES {
-        command.env_remove(format!("PACSVAULT_{name}"));
+    // These variables take precedence over configuration files, and they may describe a production cluster.
+    for (name, _) in env::vars_os() {
+        if name.to_string_lossy().starts_with("PACSVAULT_") && name != "PACSVAULT_LOG" {
+            command.env_remove(name);
+        }
     }
     // The kernel sends the signal when the spawning thread exits. Commands run on the main thread, which exits last.
     let parent = rustix::process::getpid();

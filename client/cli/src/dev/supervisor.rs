@@ -8,7 +8,6 @@ use std::{
 
 use tokio::{
     net::{UnixListener, UnixStream},
-    signal::unix::{Signal, SignalKind, signal},
     time::{sleep, timeout},
 };
 
@@ -19,6 +18,7 @@ use super::{
     info::{AccessKey, ClusterInfo, Dicom, ProcessInfo, S3},
     processes::{Processes, describe_log, run_cli},
     readiness::{self, POLL_INTERVAL},
+    signals::TerminationSignals,
     topology::{self, AE_TITLE, GATEWAY, NODES, Ports},
 };
 use crate::{Context, failure::Failure, output::remark};
@@ -29,6 +29,7 @@ const STARTUP_TIMEOUT: Duration = Duration::from_secs(90);
 const RESTART_GRACE_PERIOD: Duration = Duration::from_secs(10);
 /// How long a control client has to send its request or to receive the response.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(2);
+const INITIALIZED_FILE: &str = "initialized";
 const ACCESS_KEY_FILE: &str = "s3-access-key.json";
 
 /// Runs a development cluster until it receives a termination signal or a shutdown request.
@@ -90,8 +91,8 @@ impl Supervisor {
     }
 
     async fn start_nodes(&mut self) -> Result<(), Failure> {
-        // The access key is created last, so its presence shows that the cluster has been initialized before.
-        let is_restart = self.directory.path().join(ACCESS_KEY_FILE).exists();
+        let marker = self.directory.path().join(INITIALIZED_FILE);
+        let is_restart = marker.exists();
         for node in NODES {
             self.processes.start(node, &self.directory)?;
         }
@@ -112,7 +113,7 @@ impl Supervisor {
                 is_initialized = true;
             }
             if readiness::is_fully_available(&client, &statuses).await {
-                return Ok(());
+                return directory::write_private_file(&marker, "");
             }
             let has_leader = statuses.iter().any(|status| status.leader.is_some());
             if is_restart && has_leader && started_at.elapsed() > RESTART_GRACE_PERIOD {
@@ -187,8 +188,18 @@ impl Supervisor {
 
     async fn stop(&mut self, target: &str, wipe: bool) -> Result<(), Failure> {
         let names = topology::resolve_target(target)?;
-        self.processes.kill(&names).await;
-        remark(format!("Killed {}.", names.join(" and ")));
+        // A wiped node cannot run until it has been replaced, so this also prevents wiping a majority of the voters.
+        let stopped = NODES.into_iter().find(|node| *node != target && self.processes.pid(node).is_none());
+        if let Some(node) = stopped.filter(|_| wipe) {
+            return Err(failure(format!(
+                "cannot wipe {target} while node {node} is stopped; start or replace it first"
+            )));
+        }
+        let running: Vec<&str> = names.into_iter().filter(|name| self.processes.pid(name).is_some()).collect();
+        if !running.is_empty() {
+            self.processes.kill(&running).await;
+            remark(format!("Killed {}.", running.join(" and ")));
+        }
         if wipe {
             self.directory.wipe(target)?;
         }
@@ -197,10 +208,12 @@ impl Supervisor {
 
     fn start(&mut self, target: &str) -> Result<(), Failure> {
         let names = topology::resolve_target(target)?;
-        for name in &names {
-            self.processes.start(name, &self.directory)?;
+        for name in names {
+            if self.processes.pid(name).is_none() {
+                self.processes.start(name, &self.directory)?;
+                remark(format!("Started {name}."));
+            }
         }
-        remark(format!("Started {}.", names.join(" and ")));
         Ok(())
     }
 
@@ -241,29 +254,4 @@ impl Supervisor {
 async fn respond(client: &mut UnixStream, response: &Response) {
     // A client that has disconnected or stalled must not affect the cluster.
     let _ = timeout(CLIENT_TIMEOUT, control::send(client, response)).await;
-}
-
-/// SIGINT, SIGTERM and SIGHUP.
-struct TerminationSignals(Vec<Signal>);
-
-impl TerminationSignals {
-    fn install() -> Result<Self, Failure> {
-        let mut kinds = vec![SignalKind::interrupt(), SignalKind::terminate()];
-        if !ignores_hangup() {
-            kinds.push(SignalKind::hangup());
-        }
-        let signals = kinds.into_iter().map(signal).collect::<Result<_, _>>();
-        signals.map(Self).map_err(|error| failure(format!("cannot install the signal handlers: {error}")))
-    }
-
-    async fn received(&mut self) {
-        futures::future::select_all(self.0.iter_mut().map(|signal| Box::pin(signal.recv()))).await;
-    }
-}
-
-/// Returns whether the process was started with SIGHUP ignored, as `nohup` does. SIGHUP is the lowest bit of the mask.
-fn ignores_hangup() -> bool {
-    let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let mask = status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok());
-    mask.is_some_and(|mask| mask & 1 == 1)
 }

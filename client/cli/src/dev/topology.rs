@@ -27,7 +27,10 @@ pub fn resolve_target(target: &str) -> Result<Vec<&'static str>, Failure> {
     let matches = |process: &&str| *process == target || site_of(process) == Some(target);
     let processes: Vec<&str> = NODES.into_iter().chain([GATEWAY]).filter(matches).collect();
     if processes.is_empty() {
-        let hint = format!("specify a site (a, b or c), a node ({}), or {GATEWAY}", NODES.join(", "));
+        let hint = format!(
+            "specify a site (a, b or c), a node ({}), or {GATEWAY}; to stop everything, run `pacsvault dev shutdown`",
+            NODES.join(", ")
+        );
         return Err(Failure::usage(format!("the development cluster has no site or node named {target:?}")).hint(hint));
     }
     Ok(processes)
