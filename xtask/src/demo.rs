@@ -141,6 +141,10 @@ impl Demo {
             gaps["write_gap_ms"], gaps["read_gap_ms"]
         ));
 
+        // If the site returned before the leader noticed the outage, it could be marked as suspect after its return.
+        self.wait_until("the leader to notice the outage", |status| {
+            nodes(status).filter(|row| row["site"] == site && row["layout_state"] != "up").count() == 2
+        })?;
         let stored = self.store(&self.create_study(2, slices, 0)?)?;
         ensure!(stored.degraded_count == stored.file_count, "writes during the outage were not reported as degraded");
         self.report(&format!("Stored with reduced redundancy: {}", stored.describe()));

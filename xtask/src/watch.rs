@@ -91,7 +91,9 @@ impl Look {
             (0..3).map(|distance: u64| format!("{distance}: {}", size(content(distance.into())))).collect();
         let unreadable = content(Value::Null);
         let unreadable = if unreadable > 0 { format!(", UNREADABLE: {}", size(unreadable)) } else { String::new() };
-        let eta = self.0["eta_s"].as_u64().map_or_else(String::new, |eta| format!(", done in {eta} s"));
+        // The estimate is meaningless until the repair has gained some speed.
+        let eta_s = self.0["eta_s"].as_u64().filter(|_| self.number("rate_bytes_per_s") >= 1 << 20);
+        let eta = eta_s.map_or_else(String::new, |eta| format!(", done in {eta} s"));
         let rate = size(self.number("rate_bytes_per_s"));
         // Of reading and writing together; a node without clients has none, told as 0.
         let allowed =
