@@ -102,6 +102,7 @@ async fn bind(listen: std::net::SocketAddr) -> anyhow::Result<TcpListener> {
 async fn serve(config: Config, path: PathBuf) -> anyhow::Result<()> {
     outlive_file_limits();
     let (mut hangups, mut terminate) = (signal(SignalKind::hangup())?, signal(SignalKind::terminate())?);
+    let mut interrupt = signal(SignalKind::interrupt())?;
     let metrics = ops::install()?;
     let client = connect(&config)?;
     let gateway = Gateway::new(client, config.clone());
@@ -150,7 +151,7 @@ async fn serve(config: Config, path: PathBuf) -> anyhow::Result<()> {
                 Err(error) => tracing::error!(%error, "the old configuration stays in force"),
             },
             _ = terminate.recv() => break,
-            _ = tokio::signal::ctrl_c() => break,
+            _ = interrupt.recv() => break,
         }
     }
     tracing::info!("told to stop: associations end when nothing is under way");

@@ -15,6 +15,7 @@ pub mod recover_catalog;
 pub mod rescue;
 pub mod room;
 pub mod shell;
+mod stop_signals;
 pub mod telemetry;
 pub mod threads;
 #[cfg(feature = "otlp")]

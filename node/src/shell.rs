@@ -40,6 +40,7 @@ use crate::{
     identity::IdentityFile,
     ops::{Ops, Port},
     room::Room,
+    stop_signals::StopSignals,
     telemetry,
     trust::Trust,
     volumes,
@@ -192,6 +193,7 @@ pub async fn run(config: Config) -> anyhow::Result<End> {
     outlive_file_limits();
     // From now on: until somebody listens to it, this signal ends a process.
     let hangups = signal(SignalKind::hangup()).context("cannot listen to SIGHUP")?;
+    let mut stop_signals = StopSignals::listen().context("cannot listen for SIGTERM and SIGINT")?;
     let metrics = telemetry::install(&config)?;
     let faults = Faults::from_environment()?;
     let env: SharedEnv = TokioEnv::current();
@@ -239,7 +241,7 @@ pub async fn run(config: Config) -> anyhow::Result<End> {
     let opened = tokio::select! {
         opened = blocking(env.as_ref(), open) => opened.context("stopped while opening volumes")??,
         // Without a handler the first process of a container would ignore the signal for as long as this takes.
-        () = told_to_stop() => return Ok(End::Told),
+        () = stop_signals.received() => return Ok(End::Told),
     };
 
     let remote = Arc::new(TonicPeer::dialling_from(config.source, credentials.clone()));
@@ -294,7 +296,7 @@ pub async fn run(config: Config) -> anyhow::Result<End> {
     let stopping = Arc::new(AtomicBool::new(false));
     let ops = Ops { node, metrics, connections, warnings, trust, room, console, stopping };
     port.started(ops.clone());
-    serve(&config, data, server, listener, ops).await
+    serve(&config, data, server, listener, ops, stop_signals).await
 }
 
 /// Lets the search database follow the replica, as soon as the node is a member.
@@ -313,6 +315,7 @@ async fn serve(
     server: Server,
     listener: TcpListener,
     ops: Ops,
+    mut stop_signals: StopSignals,
 ) -> anyhow::Result<End> {
     let node = ops.node.clone();
     let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
@@ -348,7 +351,7 @@ async fn serve(
         watched.replica().and_then(|replica| replica.status().fatal).or_else(displaced)
     };
     let reason = tokio::select! {
-        () = told_to_stop() => None,
+        () = stop_signals.received() => None,
         why = stopped_for_good(fatal, membership) => Some(why),
     };
     ops.stopping.store(true, Ordering::Relaxed);
@@ -400,19 +403,6 @@ async fn stopped_for_good(
         why = refused => why,
         why = died => why,
     }
-}
-
-async fn told_to_stop() {
-    let (Ok(mut terminate), Ok(mut interrupt)) = (signal(SignalKind::terminate()), signal(SignalKind::interrupt()))
-    else {
-        // Without handlers the default action of both signals ends the process.
-        return std::future::pending().await;
-    };
-    tokio::select! {
-        _ = terminate.recv() => {}
-        _ = interrupt.recv() => {}
-    }
-    tracing::info!("told to stop");
 }
 
 #[cfg(test)]

@@ -91,6 +91,8 @@ async fn wait_until_empty(
     let (mut told, mut answered) = (began, began);
     let mut total = first.moves.shard_bytes;
     let bar = context.out.bytes_bar(total);
+    // The listener outlives each iteration, because a signal that arrives while there is none is discarded.
+    let mut interrupted = std::pin::pin!(tokio::signal::ctrl_c());
     loop {
         match client.drain_plan(target).await {
             Ok(plan) if plan.empty => {
@@ -117,7 +119,7 @@ async fn wait_until_empty(
         }
         tokio::select! {
             () = sleep(LOOK_EVERY) => {}
-            _ = tokio::signal::ctrl_c() => {
+            _ = &mut interrupted => {
                 bar.abandon();
                 let text = "no longer watched; it is still being emptied";
                 return Err(Failure::failed("PV-INTERRUPTED", text).hint(next));

@@ -136,6 +136,8 @@ async fn wait(
 ) -> Result<BTreeMap<VolumeId, VolumeStatus>, Failure> {
     let bar = context.out.count_bar(before.values().map(|volume| volume.shards).sum());
     let mut heard = Instant::now();
+    // The listener outlives each iteration, because a signal that arrives while there is none is discarded.
+    let mut interrupted = std::pin::pin!(tokio::signal::ctrl_c());
     loop {
         let mut now = BTreeMap::new();
         let mut silent = None;
@@ -165,7 +167,7 @@ async fn wait(
         }
         tokio::select! {
             () = sleep(LOOK_EVERY) => {}
-            _ = tokio::signal::ctrl_c() => {
+            _ = &mut interrupted => {
                 bar.abandon();
                 return Err(Failure::failed("PV-INTERRUPTED", "no longer watched; the nodes go on verifying"));
             }

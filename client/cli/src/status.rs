@@ -35,6 +35,8 @@ pub async fn run(context: &Context, args: Status) -> Result<(), Failure> {
         return judge(&look.view);
     }
     let clear = !context.out.json && std::io::stdout().is_terminal();
+    // The listener outlives each iteration, because a signal that arrives while there is none is discarded.
+    let mut interrupted = std::pin::pin!(tokio::signal::ctrl_c());
     loop {
         let look = look(&client).await;
         if clear {
@@ -46,7 +48,7 @@ pub async fn run(context: &Context, args: Status) -> Result<(), Failure> {
         }
         tokio::select! {
             () = tokio::time::sleep(args.every) => {}
-            _ = tokio::signal::ctrl_c() => return Ok(()),
+            _ = &mut interrupted => return Ok(()),
         }
     }
 }
