@@ -243,6 +243,13 @@ fn what_if_says_what_really_happens() -> anyhow::Result<()> {
 fn a_node_added_under_load_takes_its_share() -> anyhow::Result<()> {
     scene()?.run(|scene| {
         scene.load().run_for(moments(4));
+        // The load writes little on a busy machine, and rebalancing starts only above a threshold. Store enough to exceed it.
+        for number in 1..=40 {
+            let key = format!("main/1.2.826.0.7/1.2.826.0.7.1/1.2.826.0.7.1.{number}").parse()?;
+            let header = PutHeader::new(key, "application/octet-stream");
+            let content = Source::Bytes(vec![number; 8 << 20].into());
+            scene.bed.runtime.block_on(scene.clients[0].put(header, &content, &|_| {}))?;
+        }
         let added = scene.bed.cluster.add("b", None)?;
         scene.bed.cluster.start(|_| true)?;
         scene.bed.until_whole(PATIENCE)?;
