@@ -5,7 +5,7 @@ use std::{path::PathBuf, process::ExitCode, time::Duration};
 use anyhow::Context;
 use clap::Parser;
 use pacsvault_client::{Client, Mode};
-use pacsvault_gateway::{config::Config, conformance, dimse, gateway::Gateway, ops, s3, tls, web};
+use pacsvault_gateway::{config::Config, conformance, dicomweb, dimse, gateway::Gateway, ops, s3, tls};
 use pacsvault_runtime::{
     allocator::{Allocator, keep_freed_memory},
     log, outlive_file_limits,
@@ -142,7 +142,7 @@ async fn serve(config: Config, path: PathBuf) -> anyhow::Result<()> {
         tracing::info!(listen = %web.listen, tls = web.tls.is_some(), "DICOMweb endpoint listening");
         let gateway = gateway.clone();
         doors.spawn(async move {
-            if let Err(error) = web::serve(gateway, listener, web).await {
+            if let Err(error) = dicomweb::serve(gateway, listener, web).await {
                 tracing::error!(%error, "DICOMweb endpoint failed");
             }
         });

@@ -89,10 +89,10 @@ const CRATES: &[Crate] = &[
             "dicom",
         ],
     },
-    Crate { dir: "client/backup", name: "backup", may_use: &["model", "ports", "files", "coordinator", "client"] },
-    Crate { dir: "client/media", name: "media", may_use: &["model", "ports", "files", "dicom", "client"] },
+    Crate { dir: "backup", name: "backup", may_use: &["model", "ports", "files", "coordinator", "client"] },
+    Crate { dir: "backup/media", name: "media", may_use: &["model", "ports", "files", "dicom", "client"] },
     Crate {
-        dir: "client/cli",
+        dir: "cli",
         name: "cli",
         may_use: &[
             "model",
@@ -364,7 +364,7 @@ mod tests {
 
     #[test]
     fn a_table_without_a_crate_is_told() {
-        assert_eq!(table_row("| `pacsvault-cli` | `client/cli/` | The command |"), Some(("cli", "client/cli")));
+        assert_eq!(table_row("| `pacsvault-cli` | `cli/` | The command |"), Some(("cli", "cli")));
         assert_eq!(table_row("| `Disk` | `node/volume/` | no crate |"), None);
         assert_eq!(table_faults("").len(), CRATES.len());
     }

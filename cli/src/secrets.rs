@@ -18,7 +18,7 @@ use serde_json::{Map, Value, json};
 use super::{Context, args::SiteNodes, failure::Failure, keys, output::remark};
 
 /// Comes first, so that the Secrets have a place.
-const NAMESPACE: &str = include_str!("../../../deploy/kubernetes/namespace.json");
+const NAMESPACE: &str = include_str!("../../deploy/kubernetes/namespace.json");
 /// The names that the manifests give to nodes begin so.
 const PREFIX: &str = "pacsvault";
 const WEBHOOK: &str = "eviction-webhook";

@@ -12,14 +12,14 @@ use crate::{
 };
 
 const PAGES: [&str; 8] = [
-    include_str!("../../../docs/reference/errors/requests.md"),
-    include_str!("../../../docs/reference/errors/data.md"),
-    include_str!("../../../docs/reference/errors/cluster.md"),
-    include_str!("../../../docs/reference/errors/raft.md"),
-    include_str!("../../../docs/reference/errors/volumes.md"),
-    include_str!("../../../docs/reference/errors/security.md"),
-    include_str!("../../../docs/reference/errors/protection.md"),
-    include_str!("../../../docs/reference/errors/commands.md"),
+    include_str!("../../docs/reference/errors/requests.md"),
+    include_str!("../../docs/reference/errors/data.md"),
+    include_str!("../../docs/reference/errors/cluster.md"),
+    include_str!("../../docs/reference/errors/raft.md"),
+    include_str!("../../docs/reference/errors/volumes.md"),
+    include_str!("../../docs/reference/errors/security.md"),
+    include_str!("../../docs/reference/errors/protection.md"),
+    include_str!("../../docs/reference/errors/commands.md"),
 ];
 
 /// The number of similar codes that are suggested for an unknown code.

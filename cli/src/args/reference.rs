@@ -11,7 +11,7 @@ use super::{
     tests::{built_tree, flatten, full_name},
 };
 
-const NOTICE: &str = "<!-- Generated from client/cli/src/args. Do not edit; see client/cli/src/args/reference.rs. -->";
+const NOTICE: &str = "<!-- Generated from cli/src/args. Do not edit; see cli/src/args/reference.rs. -->";
 
 const INTRODUCTION: &str = "\
 The `pacsvault` command stores and retrieves data and administers a cluster. This reference lists every command with \
@@ -25,7 +25,7 @@ to standard output, and errors, warnings and progress to standard error.";
 
 #[test]
 fn reference_pages_are_up_to_date() {
-    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/reference/cli");
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference/cli");
     let expected = pages();
     let mut actual = BTreeMap::new();
     for entry in fs::read_dir(&dir).into_iter().flatten() {
