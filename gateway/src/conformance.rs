@@ -10,8 +10,8 @@ use pacsvault_dicom::{COUNTED, INDEXED, Level, Vr};
 use crate::{
     classes::{RETIRED, STORAGE},
     config,
-    dimse::{accept, association, command::status, commitment, connect, pdu, retrieve},
-    lobby,
+    dimse::{association, command::status, commitment, connect, pdu, retrieve, server},
+    net::limiter,
     syntax::SYNTAXES,
 };
 
@@ -118,11 +118,11 @@ pub fn statement() -> String {
         ("max_pdu_received", pdu::PDU_BYTES.to_string()),
         ("max_pdu_sent", association::SENT_BYTES_MAX.to_string()),
         ("max_associations", config::ASSOCIATIONS.to_string()),
-        ("max_async_operations", accept::WINDOW_MAX.to_string()),
+        ("max_async_operations", server::WINDOW_MAX.to_string()),
         ("max_proposed_contexts", connect::CONTEXTS_MAX.to_string()),
-        ("artim_timeout", seconds(lobby::STRANGER_FOR)),
-        ("idle_timeout", seconds(accept::PATIENCE.idle)),
-        ("message_timeout", seconds(accept::PATIENCE.silence)),
+        ("artim_timeout", seconds(limiter::PENDING_TIMEOUT)),
+        ("idle_timeout", seconds(server::PATIENCE.idle)),
+        ("message_timeout", seconds(server::PATIENCE.silence)),
         ("write_timeout", seconds(association::WRITE_FOR)),
         ("connect_timeout", seconds(connect::CONNECT_FOR)),
         ("store_timeout", seconds(retrieve::STORE_FOR)),
@@ -152,8 +152,8 @@ fn join_rows(rows: impl Iterator<Item = String>) -> String {
 }
 
 fn service_sop_class_rows() -> String {
-    let services = [(accept::ECHO, "Verification"), (accept::COMMITMENT, "Storage Commitment Push Model")];
-    let queries = accept::QUERIES.iter().map(|&(uid, name, _)| (uid, name));
+    let services = [(server::ECHO, "Verification"), (commitment::COMMITMENT, "Storage Commitment Push Model")];
+    let queries = server::QUERIES.iter().map(|&(uid, name, _)| (uid, name));
     join_rows(services.into_iter().chain(queries).map(|(uid, name)| format!("| {name} | {uid} | No | Yes |")))
 }
 

@@ -1,14 +1,18 @@
-//! The gateway: scanners, PACS and viewers store, find and read studies of a pacsvault cluster.
+//! The gateway, through which modalities, PACS, viewers and S3 clients use a pacsvault cluster.
 //!
 //! ```text
-//! modality ── DIMSE ──▶ dimse ─┐
-//!                              ├─▶ ingest ─▶ client of the vault ─▶ nodes
-//! viewer ──── DICOMweb ─▶ web ─┘                    ▲
-//! PACS, backup tool ── S3 ──▶ s3 ───────────────────┘
+//!   modality, PACS ───▶ dimse ────┐
+//!                                 ├─▶ ingest ─▶ cluster client ─▶ nodes
+//!   viewer ───────────▶ dicomweb ─┘                   ▲
+//!   PACS, backup tool ▶ s3 ───────────────────────────┘
 //! ```
 //!
-//! **Invariants.** The gateway keeps nothing of its own: two or more may serve one AE title, and any of them may stop. "Stored" and
-//! "committed" are said on the vault's word only. What is received is what is stored. One peer never waits for another.
+//! [`dimse`], [`dicomweb`] and [`s3`] implement the protocols and do not depend on each other. They share the
+//! process state in [`gateway`] and the connection handling in [`net`].
+//!
+//! **Invariants.** The gateway has no persistent state, so several gateways can serve one AE title and any of them
+//! can stop. It reports an instance as stored or committed only after the cluster has confirmed it. Data is stored
+//! exactly as it was received. One peer never waits for another.
 
 pub mod classes;
 pub mod config;
@@ -19,13 +23,10 @@ pub mod dataset;
 pub mod dicomweb;
 pub mod dimse;
 pub mod gateway;
-mod https;
 pub mod index;
 pub mod ingest;
 pub mod json;
-mod lobby;
-pub mod ops;
+pub mod monitoring;
+pub mod net;
 pub mod s3;
 pub mod syntax;
-pub mod tls;
-pub mod zip;

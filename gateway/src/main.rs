@@ -5,7 +5,7 @@ use std::{path::PathBuf, process::ExitCode, time::Duration};
 use anyhow::Context;
 use clap::Parser;
 use pacsvault_client::{Client, Mode};
-use pacsvault_gateway::{config::Config, conformance, dicomweb, dimse, gateway::Gateway, ops, s3, tls};
+use pacsvault_gateway::{config::Config, conformance, dicomweb, dimse, gateway::Gateway, monitoring, net::tls, s3};
 use pacsvault_runtime::{
     allocator::{Allocator, keep_freed_memory},
     log, outlive_file_limits,
@@ -126,7 +126,7 @@ async fn serve(config: Config, path: PathBuf) -> anyhow::Result<()> {
     outlive_file_limits();
     let (mut hangups, mut terminate) = (signal(SignalKind::hangup())?, signal(SignalKind::terminate())?);
     let mut interrupt = signal(SignalKind::interrupt())?;
-    let metrics = ops::install()?;
+    let metrics = monitoring::install()?;
     let client = connect(&config)?;
     let gateway = Gateway::new(client, config.clone());
     let mut doors = tokio::task::JoinSet::new();
@@ -134,7 +134,7 @@ async fn serve(config: Config, path: PathBuf) -> anyhow::Result<()> {
         if let Some(listen) = listen {
             let listener = bind(listen).await?;
             tracing::info!(%listen, tls = with_tls, ae_title = config.dicom.title, "DIMSE endpoint listening");
-            doors.spawn(dimse::accept::listen(gateway.clone(), listener, with_tls));
+            doors.spawn(dimse::server::listen(gateway.clone(), listener, with_tls));
         }
     }
     if let Some(web) = config.web.clone() {
@@ -150,7 +150,7 @@ async fn serve(config: Config, path: PathBuf) -> anyhow::Result<()> {
     if let Some(settings) = config.s3.clone() {
         let (listener, gateway) = (bind(settings.listen).await?, gateway.clone());
         tracing::info!(listen = %settings.listen, tls = settings.tls.is_some(), "S3 endpoint listening");
-        tokio::spawn(s3::lifecycle::run(gateway.clone(), settings.lifecycle_every));
+        tokio::spawn(s3::lifecycle_worker::run(gateway.clone(), settings.lifecycle_every));
         doors.spawn(async move {
             if let Err(error) = s3::serve(gateway, listener, settings).await {
                 tracing::error!(%error, "S3 endpoint failed");
@@ -159,11 +159,11 @@ async fn serve(config: Config, path: PathBuf) -> anyhow::Result<()> {
     }
     if let Some(listen) = config.ops_listen {
         let listener = bind(listen).await?;
-        tokio::spawn(ops::serve(gateway.clone(), listener, metrics));
+        tokio::spawn(monitoring::serve(gateway.clone(), listener, metrics));
     }
     let keeper = gateway.clone();
     tokio::spawn(async move { keeper.look_after().await });
-    tokio::spawn(gateway.clone().send_reports());
+    tokio::spawn(dimse::commitment::Reporter::new(gateway.clone()).run());
     loop {
         tokio::select! {
             _ = hangups.recv() => match Config::load(&path) {

@@ -14,7 +14,7 @@ use pacsvault_security::gate::with_refusal;
 use serde::Deserialize;
 use serde_json::json;
 
-use super::{Failure, Shared};
+use super::{response::Failure, state::Shared};
 
 /// Scripts, styles and pictures come from this very gateway; nobody frames a page.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' blob: data:; \

@@ -25,11 +25,11 @@ use pacsvault_model::{
 use pacsvault_ports::peer::{Freshness, RequestError, Scope};
 
 use super::{
-    Failure, Shared, base,
     media::{Media, accepted},
     multipart::{self, Part},
+    response::{Failure, base, warn},
     search::parameters,
-    warn,
+    state::Shared,
 };
 use crate::{
     convert::{self, Look},

@@ -15,7 +15,12 @@ use pacsvault_model::catalog::command::Attribute;
 use pacsvault_ports::peer::{Class, FindLevel, RequestError};
 use serde_json::{Map, Value, json};
 
-use super::{Failure, Shared, base, media::accepted, retrieve::location, warn};
+use super::{
+    media::accepted,
+    response::{Failure, base, warn},
+    retrieve::location,
+    state::Shared,
+};
 use crate::{
     gateway::{question, value},
     json as dicom_json,

@@ -35,11 +35,14 @@ use serde_json::{Map, Value, json};
 use tokio::time::Instant;
 
 use super::{
-    Failure, Shared, pages,
-    people::on_trail,
+    auth::on_trail,
+    pages,
+    response::Failure,
     retrieve::{self, AHEAD, file_part},
+    state::Shared,
+    zip,
 };
-use crate::{json as dicom_json, lobby::Pass, zip};
+use crate::{json as dicom_json, net::limiter::AdmissionHandle};
 
 /// All addresses of this door begin so, and no other: a proxy can pass on just these.
 pub const PATH: &str = "/share";
@@ -120,7 +123,7 @@ async fn admit(State(shared): State<Shared>, mut request: Request, next: Next) -
     let shown = request.headers().get(header::AUTHORIZATION).and_then(|value| value.to_str().ok());
     let secret = shown.and_then(|value| value.strip_prefix("Bearer ")).unwrap_or_default().to_owned();
     let (trail, opened) = open(&shared, &secret, v1::OpenShareRequest::default()).await?;
-    request.extensions().get().into_iter().for_each(Pass::admit);
+    request.extensions().get().into_iter().for_each(AdmissionHandle::admit);
     request.extensions_mut().insert(opened);
     let response = on_trail(trail, next.run(request)).await;
     if response.status() == StatusCode::FORBIDDEN {
@@ -172,7 +175,7 @@ struct Given {
 
 async fn download(
     State(shared): State<Shared>,
-    Extension(pass): Extension<Pass>,
+    Extension(pass): Extension<AdmissionHandle>,
     Form(given): Form<Given>,
 ) -> Response {
     let refused = |failure: Failure| match failure.status {

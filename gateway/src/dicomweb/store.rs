@@ -14,7 +14,11 @@ use pacsvault_dicom::Header;
 use pacsvault_ports::peer::Class;
 use serde_json::{Map, Value, json};
 
-use super::{Failure, Shared, base, media::accepted};
+use super::{
+    media::accepted,
+    response::{Failure, base},
+    state::Shared,
+};
 use crate::{
     gateway::value,
     ingest::{Ingested, Refusal, Sender},

@@ -23,7 +23,6 @@ use pacsvault_runtime::wall_now;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    accept::{COMMITMENT, Services},
     association::{Association, Request},
     command::{self, Command, field, status},
     connect::{self, Way},
@@ -32,10 +31,12 @@ use crate::{
     config::Commitment,
     dataset::DataSet,
     gateway::{Gateway, value},
+    net::tls,
     syntax::{EXPLICIT_LITTLE, IMPLICIT_LITTLE},
-    tls,
 };
 
+/// The SOP Class UID of the Storage Commitment Push Model.
+pub const COMMITMENT: &str = "1.2.840.10008.1.20.1";
 /// The one instance of the class.
 const INSTANCE: &str = "1.2.840.10008.1.20.1.1";
 const TRANSACTION: u32 = 0x0008_1195;
@@ -116,7 +117,17 @@ impl Job {
     }
 }
 
-impl Services {
+/// Handles the storage commitment requests of one association.
+pub(super) struct CommitmentService {
+    reporter: Reporter,
+    tenant: Tenant,
+}
+
+impl CommitmentService {
+    pub(super) fn new(gateway: Arc<Gateway>, tenant: Tenant) -> Self {
+        Self { reporter: Reporter::new(gateway), tenant }
+    }
+
     /// Answers a request for commitment.
     pub(super) async fn commit(&self, mut request: Request) -> io::Result<()> {
         let form = request.context()?.form();
@@ -134,31 +145,44 @@ impl Services {
             Ok(job) => job,
             Err(why) => return request.answer(&request.command.answer(status::BAD_ARGUMENT).comment(why)).await,
         };
-        if let Err(fault) = self.gateway.keep(&self.peer.tenant, &job).await {
+        if let Err(fault) = self.reporter.keep(&self.tenant, &job).await {
             tracing::warn!(peer = job.peer, error = %fault, "cannot store the storage commitment request");
             let answer = request.command.answer(status::FAILED).error_comment(&fault);
             return request.answer(&answer).await;
         }
-        let (context, gateway, tenant) = (request.context, self.gateway.clone(), self.peer.tenant.clone());
+        let context = request.context;
+        let reporter = self.reporter.clone();
+        let tenant = self.tenant.clone();
         request.answer(&request.command.answer(status::SUCCESS).number(command::ACTION, 1)).await?;
-        tokio::spawn(async move { gateway.report(&tenant, job, Some((association, context))).await });
+        tokio::spawn(async move { reporter.report(&tenant, job, Some((association, context))).await });
         Ok(())
     }
 }
 
-impl Gateway {
+/// Stores pending storage commitment requests in the cluster, and delivers their reports.
+#[derive(Clone)]
+pub struct Reporter {
+    gateway: Arc<Gateway>,
+}
+
+impl Reporter {
+    /// Creates a reporter that uses the client and the configuration of `gateway`.
+    pub fn new(gateway: Arc<Gateway>) -> Self {
+        Self { gateway }
+    }
+
     async fn keep(&self, tenant: &Tenant, job: &Job) -> Result<(), RequestError> {
         let failed = |error: serde_json::Error| RequestError::new(Class::Bug, ErrorCode::Internal, error.to_string());
         let text = serde_json::to_vec(job).map_err(failed)?;
         let header = PutHeader::new(job.key(tenant)?, SCRATCH);
-        self.client.put(header, &Source::from(bytes::Bytes::from(text)), &|_| {}).await.map(drop)
+        self.gateway.client.put(header, &Source::from(bytes::Bytes::from(text)), &|_| {}).await.map(drop)
     }
 
-    /// Sends reports that are due, for ever: also those that another gateway has accepted and did not send.
-    pub async fn send_reports(self: Arc<Self>) {
+    /// Sends the reports that are due, including those for requests that another gateway accepted. Never returns.
+    pub async fn run(self) {
         loop {
             tokio::time::sleep(LOOK_EVERY).await;
-            let config = self.config();
+            let config = self.gateway.config();
             let tenants: HashSet<Tenant> =
                 config.peers.values().chain([&config.others]).map(|peer| peer.tenant.clone()).collect();
             for tenant in tenants {
@@ -192,9 +216,9 @@ impl Gateway {
         let scope = Scope::Bucket { bucket, prefix: String::new() };
         let (mut jobs, mut token) = (Vec::new(), Vec::new());
         loop {
-            let page = self.client.list_in_tenant(tenant, scope.clone(), token).await?;
+            let page = self.gateway.client.list_in_tenant(tenant, scope.clone(), token).await?;
             for sealed in page.instances {
-                let read = async { self.client.get(GetQuery::whole(sealed.key())).await?.bytes().await };
+                let read = async { self.gateway.client.get(GetQuery::whole(sealed.key())).await?.bytes().await };
                 match read.await.map(|bytes| serde_json::from_slice::<Job>(&bytes)) {
                     Ok(Ok(job)) => jobs.push(job),
                     // It was reported meanwhile.
@@ -248,12 +272,12 @@ impl Gateway {
         }
         if let Ok(key) = job.key(tenant) {
             // Otherwise it is sent twice, which does no harm.
-            let _ = self.client.delete(key, None).await;
+            let _ = self.gateway.client.delete(key, None).await;
         }
     }
 
     async fn try_report(&self, tenant: &Tenant, job: &Job, same: Option<(Arc<Association>, u8)>) -> Result<(), String> {
-        let config = self.config();
+        let config = self.gateway.config();
         let peer = config.peer(&job.peer).clone();
         let (event, report) = self.judge(tenant, job, peer.commitment).await.map_err(|fault| fault.to_string())?;
         let command = |message| {
@@ -295,8 +319,8 @@ impl Gateway {
     /// The report: kind of event, and its data set. Takes time in proportion to the number of instances.
     async fn judge(&self, tenant: &Tenant, job: &Job, rule: Commitment) -> Result<(u16, DataSet), RequestError> {
         let uids: Vec<Uid> = job.instances.iter().filter_map(|(_, uid)| uid.parse().ok()).collect();
-        let found = self.client.locate(tenant, &uids).await?;
-        let layout = self.client.coordinator().recent_layout().await?;
+        let found = self.gateway.client.locate(tenant, &uids).await?;
+        let layout = self.gateway.client.coordinator().recent_layout().await?;
         let mut stored: HashMap<String, Vec<Stored>> = HashMap::new();
         for sealed in found {
             let sealed = sealed.now(&layout);

@@ -2,11 +2,12 @@
 
 use std::io;
 
+use pacsvault_client::Client;
 use pacsvault_dicom::{Level, charset::encode, searched};
-use pacsvault_model::catalog::command::Attribute;
+use pacsvault_model::{catalog::command::Attribute, ids::Tenant};
 use pacsvault_ports::peer::{Class, FindLevel, RequestError};
 
-use super::{accept::Services, association::Request, command::status};
+use super::{association::Request, command::status};
 use crate::{
     dataset::{CHARACTER_SET, DataSet, Value, vr_of},
     gateway::{question, value},
@@ -62,7 +63,17 @@ pub fn keys(identifier: &DataSet, level: FindLevel) -> (Vec<Attribute>, bool) {
     (keys, passed_over)
 }
 
-impl Services {
+/// Handles the C-FIND requests of one association.
+pub(super) struct FindService {
+    client: Client,
+    tenant: Tenant,
+}
+
+impl FindService {
+    pub(super) fn new(client: Client, tenant: Tenant) -> Self {
+        Self { client, tenant }
+    }
+
     /// Answers a query.
     pub(super) async fn find(&self, mut request: Request) -> io::Result<()> {
         let form = request.context()?.form();
@@ -86,9 +97,9 @@ impl Services {
         };
         let (wanted, passed_over) = keys(&identifier, level);
         let pending = if passed_over { status::PENDING_WARNING } else { status::PENDING };
-        let mut find = question(&self.peer.tenant, level, wanted, PAGE_ROWS);
+        let mut find = question(&self.tenant, level, wanted, PAGE_ROWS);
         loop {
-            let page = match self.gateway.client.search(find.clone()).await {
+            let page = match self.client.search(find.clone()).await {
                 Ok(page) => page,
                 Err(fault) => {
                     tracing::warn!(peer = request.association.peer, error = %fault, "C-FIND failed");

@@ -1,9 +1,9 @@
-//! DIMSE: associations of scanners, PACS and workstations (`SPEC: PS3.7`, `SPEC: PS3.8`).
+//! The DIMSE protocol, used by modalities, PACS and workstations (`SPEC: PS3.7`, `SPEC: PS3.8`).
 //!
-//! `pdu` reads and writes what travels, `association` sends and receives messages, `command` is what they begin with. `accept` lets peers
-//! in, `connect` goes to them. `store`, `find`, `retrieve` and `commitment` are the services.
+//! [`pdu`] encodes the upper layer protocol, [`association`] exchanges messages, and [`command`] encodes their
+//! command sets. [`server`] accepts associations, and [`connect`] opens them. [`store`], [`find`], [`retrieve`] and
+//! [`commitment`] implement the services.
 
-pub mod accept;
 pub mod association;
 pub mod command;
 pub mod commitment;
@@ -11,4 +11,5 @@ pub mod connect;
 pub mod find;
 pub mod pdu;
 pub mod retrieve;
+pub mod server;
 pub mod store;

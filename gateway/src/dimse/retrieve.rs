@@ -26,20 +26,20 @@ use pacsvault_ports::peer::{Class, ErrorCode, FindLevel, RequestError, Scope};
 use tokio::time::timeout;
 
 use super::{
-    accept::Services,
     association::{Association, Request},
     command::{self, COUNTS, Command, field, status},
     connect::{self, CONTEXTS_MAX, Way},
     find::{LEVEL, keys, level_of, status_of},
 };
 use crate::{
+    config::Peer,
     convert,
     correct::corrected,
     dataset::DataSet,
-    gateway::{question, value},
+    gateway::{Gateway, question, value},
     index::file_start,
+    net::tls,
     syntax::{EXPLICIT_LITTLE, IMPLICIT_LITTLE, is_plain},
-    tls,
 };
 
 /// SOP Instance UIDs of those that failed.
@@ -120,7 +120,17 @@ struct Sending<'a> {
     originator: Option<(&'a str, u16)>,
 }
 
-impl Services {
+/// Handles the C-GET and C-MOVE requests of one association.
+pub(super) struct RetrieveService {
+    gateway: Arc<Gateway>,
+    peer: Arc<Peer>,
+}
+
+impl RetrieveService {
+    pub(super) fn new(gateway: Arc<Gateway>, peer: Arc<Peer>) -> Self {
+        Self { gateway, peer }
+    }
+
     /// Newest versions of everything that a request names.
     async fn matching(&self, identifier: &DataSet) -> Result<Vec<CommittedVersion>, RequestError> {
         let bad = |why: &str| RequestError::new(Class::Reject, ErrorCode::InvalidArgument, why);

@@ -3,24 +3,37 @@
 //! **Invariants.** Success is answered only with a durable receipt in hand. Who should send again is told so by a status of the class
 //! "out of resources"; who cannot be helped, by another one.
 
-use std::io;
+use std::{io, sync::Arc};
 
 use bytes::Bytes;
 use futures::{StreamExt, stream};
 use pacsvault_dicom::Error as ParseError;
 use pacsvault_ports::peer::Class;
+use tokio::sync::OnceCell;
 
 use super::{
-    accept::Services,
     association::Request,
     command::{self, Command, status},
 };
 use crate::{
-    gateway::file_meta,
+    config::Peer,
+    gateway::{Gateway, file_meta},
     ingest::{Refusal, Sender},
 };
 
-impl Services {
+/// Handles the C-STORE requests of one association.
+pub(super) struct StoreService {
+    gateway: Arc<Gateway>,
+    peer: Arc<Peer>,
+    /// Set once the access check before the first instance has passed.
+    may_store: OnceCell<()>,
+}
+
+impl StoreService {
+    pub(super) fn new(gateway: Arc<Gateway>, peer: Arc<Peer>) -> Self {
+        Self { gateway, peer, may_store: OnceCell::new() }
+    }
+
     /// Answers a request to store.
     pub(super) async fn store(&self, mut request: Request) -> io::Result<()> {
         let (class, instance) = (request.command.0.ascii(command::CLASS), request.command.0.ascii(command::INSTANCE));

@@ -1,8 +1,10 @@
-//! Whose request it is: key pairs and their secrets, and what a signature must cover.
+//! Authenticates S3 requests: looks up access keys, and checks that a signature covers the whole request.
 //!
 //! **Invariants.**
-//! - Nothing is done without a signature. Every header that changes what a request does is covered by it.
-//! - Only secrets are remembered here. The vault judges each request by its present policy, so a revocation does not wait for us.
+//! - No operation runs without a signature, and the signature covers every header that changes the effect of the
+//!   request.
+//! - Only secrets are cached. The cluster authorizes each request against its current policy, so a revocation takes
+//!   effect without waiting for the cache to expire.
 
 use std::{
     borrow::Cow,
@@ -22,8 +24,8 @@ use s3s::{
     s3_error,
 };
 
-use super::{call::Told, description::millis};
-use crate::lobby::Pass;
+use super::{error::IntoS3Result, values::millis};
+use crate::net::limiter::AdmissionHandle;
 
 /// For so long a secret is used without asking again. A secret that was replaced under the same ID works so much longer.
 const REMEMBERED_FOR: Duration = Duration::from_secs(5);
@@ -55,7 +57,7 @@ const OF_VERSION_2: [&str; 19] = [
 ];
 
 /// A key pair that the vault knows.
-pub struct Known {
+pub struct Credential {
     /// As the policy has it.
     pub pair: v1::AccessKey,
     /// Whose buckets it sees.
@@ -65,7 +67,7 @@ pub struct Known {
 }
 
 /// What is known of a request once its signature is checked.
-pub struct Seen {
+pub struct AuthenticatedRequest {
     /// As S3 names it.
     pub operation: String,
     /// Of its key pair.
@@ -74,27 +76,27 @@ pub struct Seen {
 
 /// The key pairs that were used lately. Cheap to clone.
 #[derive(Clone)]
-pub struct KeyPairs {
+pub struct AccessKeyCache {
     client: Client,
-    known: Arc<Mutex<HashMap<String, Arc<Known>>>>,
+    known: Arc<Mutex<HashMap<String, Arc<Credential>>>>,
 }
 
-impl KeyPairs {
+impl AccessKeyCache {
     pub fn new(client: Client) -> Self {
         Self { client, known: Arc::default() }
     }
 
     /// The key pair with this access key ID.
-    pub async fn find(&self, id: &str) -> S3Result<Arc<Known>> {
+    pub async fn find(&self, id: &str) -> S3Result<Arc<Credential>> {
         let known = || self.known.lock().unwrap_or_else(PoisonError::into_inner);
-        let is_fresh = |known: &Arc<Known>| known.asked_at.elapsed() < REMEMBERED_FOR;
+        let is_fresh = |known: &Arc<Credential>| known.asked_at.elapsed() < REMEMBERED_FOR;
         if let Some(fresh) = known().get(id).filter(|known| is_fresh(known)) {
             return Ok(fresh.clone());
         }
         let asked_at = Instant::now();
         let pair = self.client.call(v1::GetAccessKeyRequest { id: id.to_owned() }).await;
         let pair = pair.or_missing(S3ErrorCode::InvalidAccessKeyId)?;
-        let secret = self.client.coordinator().keyring().told()?.open_secret(id, &pair.encrypted_secret);
+        let secret = self.client.coordinator().keyring().into_s3()?.open_secret(id, &pair.encrypted_secret);
         let unfit = || {
             s3_error!(
                 InvalidAccessKeyId,
@@ -103,7 +105,7 @@ impl KeyPairs {
             )
         };
         let (secret, tenant) = secret.zip(pair.tenant.parse().ok()).ok_or_else(unfit)?;
-        let found = Arc::new(Known { pair, tenant, secret: secret.into(), asked_at });
+        let found = Arc::new(Credential { pair, tenant, secret: secret.into(), asked_at });
         let mut known = known();
         known.retain(|_, other| is_fresh(other));
         known.insert(id.to_owned(), found.clone());
@@ -112,14 +114,14 @@ impl KeyPairs {
 }
 
 #[async_trait::async_trait]
-impl S3Auth for KeyPairs {
+impl S3Auth for AccessKeyCache {
     async fn get_secret_key(&self, access_key: &str) -> S3Result<SecretKey> {
         Ok(self.find(access_key).await?.secret.clone())
     }
 }
 
 #[async_trait::async_trait]
-impl S3Access for KeyPairs {
+impl S3Access for AccessKeyCache {
     async fn check(&self, request: &mut S3AccessContext<'_>) -> S3Result<()> {
         let unsigned = || {
             s3_error!(
@@ -143,9 +145,9 @@ impl S3Access for KeyPairs {
             ));
         }
         let extensions = request.extensions_mut();
-        extensions.get().into_iter().for_each(Pass::admit);
-        if let Some(seen) = extensions.get::<Arc<OnceLock<Seen>>>() {
-            seen.get_or_init(|| Seen { operation, tenant: known.tenant.clone() });
+        extensions.get().into_iter().for_each(AdmissionHandle::admit);
+        if let Some(seen) = extensions.get::<Arc<OnceLock<AuthenticatedRequest>>>() {
+            seen.get_or_init(|| AuthenticatedRequest { operation, tenant: known.tenant.clone() });
         }
         extensions.insert(known);
         Ok(())

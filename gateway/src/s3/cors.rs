@@ -1,17 +1,20 @@
-//! Which pages of other origins may use a bucket (`SPEC: Fetch Standard, "CORS protocol"`).
+//! Cross-origin resource sharing (`SPEC: Fetch Standard, "CORS protocol"`).
 //!
-//! A preflight is not signed. Its tenant is that of the key pair in its address, if it is a presigned one; else the gateway's own.
+//! A preflight request is not signed. If its URL is presigned, the bucket is looked up in the tenant of that access
+//! key. Otherwise it is looked up in the tenant of the gateway.
 
 use axum::{extract::Request, response::Response};
 use http::{HeaderMap, HeaderValue, Method, header};
+use pacsvault_client::Client;
 use pacsvault_model::ids::{BucketName, Extent, Tenant};
 use s3s::{S3Result, dto, s3_error};
 
 use super::{
-    Domains, Door,
-    auth::query,
-    buckets::setting,
-    call::{Call, Told, custom},
+    auth::{AccessKeyCache, query},
+    bucket_records::{self, setting},
+    context::RequestContext,
+    error::{IntoS3Result, custom_error},
+    host::Domains,
 };
 
 const CORS: &str = "cors";
@@ -20,7 +23,7 @@ const RULES_MAX: usize = 100;
 const METHODS: [&str; 5] = ["GET", "PUT", "POST", "DELETE", "HEAD"];
 
 /// What a page asks for.
-pub struct Asked {
+pub struct CorsRequest {
     bucket: BucketName,
     key_pair: Option<String>,
     origin: String,
@@ -37,7 +40,7 @@ fn matches(pattern: &str, text: &str) -> bool {
     }
 }
 
-impl Asked {
+impl CorsRequest {
     /// `None` unless a page asks, and about a bucket.
     pub(super) fn of(request: &Request, domains: &Domains) -> Option<Self> {
         let text = |name| request.headers().get(name).and_then(|value: &HeaderValue| value.to_str().ok());
@@ -54,14 +57,18 @@ impl Asked {
     }
 
     /// The headers that allow it; `None` when no rule does. `tenant`: that of the signature, if one was checked.
-    pub(super) async fn allowed(&self, door: &Door, tenant: Option<&Tenant>) -> S3Result<Option<HeaderMap>> {
-        let client = &door.gateway.client;
+    pub(super) async fn allowed(
+        &self,
+        client: &Client,
+        access_keys: &AccessKeyCache,
+        tenant: Option<&Tenant>,
+    ) -> S3Result<Option<HeaderMap>> {
         let tenant = match (tenant, &self.key_pair) {
             (Some(tenant), _) => tenant.clone(),
-            (None, Some(id)) => door.key_pairs.find(id).await?.tenant.clone(),
+            (None, Some(id)) => access_keys.find(id).await?.tenant.clone(),
             (None, None) => client.config().tenant.clone(),
         };
-        let bucket = client.bucket(&Extent::of_bucket(&tenant, self.bucket.clone())).await.told()?;
+        let bucket = client.bucket(&Extent::of_bucket(&tenant, self.bucket.clone())).await.into_s3()?;
         let all: Option<dto::CORSConfiguration> = setting(&bucket.unwrap_or_default(), CORS)?;
         Ok(all.unwrap_or_default().cors_rules.iter().find_map(|rule| self.by(rule)))
     }
@@ -89,53 +96,67 @@ impl Asked {
 }
 
 /// Answers an OPTIONS.
-pub(super) async fn preflight(door: &Door, asked: Option<Asked>) -> S3Result<Response> {
+pub(super) async fn preflight(
+    client: &Client,
+    access_keys: &AccessKeyCache,
+    asked: Option<CorsRequest>,
+) -> S3Result<Response> {
     let lacking = || {
-        custom(
+        custom_error(
             "BadRequest",
             http::StatusCode::BAD_REQUEST,
             "a CORS preflight request requires a bucket and the Origin and Access-Control-Request-Method headers",
         )
     };
     let refused = || {
-        custom(
+        custom_error(
             "AccessForbidden",
             http::StatusCode::FORBIDDEN,
             "the bucket's CORS configuration does not allow this request",
         )
     };
     let mut response = Response::default();
-    *response.headers_mut() = asked.ok_or_else(lacking)?.allowed(door, None).await?.ok_or_else(refused)?;
+    *response.headers_mut() =
+        asked.ok_or_else(lacking)?.allowed(client, access_keys, None).await?.ok_or_else(refused)?;
     Ok(response)
 }
 
-impl Call {
-    pub async fn get_bucket_cors(&self, input: dto::GetBucketCorsInput) -> S3Result<dto::GetBucketCorsOutput> {
-        let all: Option<dto::CORSConfiguration> = setting(&self.bucket(&input.bucket).await?, CORS)?;
-        Ok(dto::GetBucketCorsOutput {
-            cors_rules: Some(all.ok_or_else(|| s3_error!(NoSuchCORSConfiguration))?.cors_rules),
-        })
-    }
+pub async fn get_bucket_cors(
+    context: &RequestContext,
+    input: dto::GetBucketCorsInput,
+) -> S3Result<dto::GetBucketCorsOutput> {
+    let all: Option<dto::CORSConfiguration> = setting(&bucket_records::get(context, &input.bucket).await?, CORS)?;
+    Ok(dto::GetBucketCorsOutput { cors_rules: Some(all.ok_or_else(|| s3_error!(NoSuchCORSConfiguration))?.cors_rules) })
+}
 
-    pub async fn put_bucket_cors(&self, input: dto::PutBucketCorsInput) -> S3Result<dto::PutBucketCorsOutput> {
-        let rules = &input.cors_configuration.cors_rules;
-        let is_sound = |rule: &dto::CORSRule| {
-            let mut patterns = rule.allowed_origins.iter().chain(rule.allowed_headers.iter().flatten());
-            patterns.all(|it| it.matches('*').count() <= 1)
-                && rule.allowed_methods.iter().all(|it| METHODS.contains(&it.as_str()))
-        };
-        if !(1..=RULES_MAX).contains(&rules.len()) || !rules.iter().all(is_sound) {
-            let methods = METHODS.join(", ");
-            return Err(s3_error!(
-                InvalidRequest,
-                "a CORS configuration must have 1 to {RULES_MAX} rules, allow only the methods {methods}, and use at \
-                 most one * in each origin or header"
-            ));
-        }
-        self.set(&input.bucket, CORS, Some(&input.cors_configuration)).await.map(|()| Default::default())
+pub async fn put_bucket_cors(
+    context: &RequestContext,
+    input: dto::PutBucketCorsInput,
+) -> S3Result<dto::PutBucketCorsOutput> {
+    let rules = &input.cors_configuration.cors_rules;
+    let is_sound = |rule: &dto::CORSRule| {
+        let mut patterns = rule.allowed_origins.iter().chain(rule.allowed_headers.iter().flatten());
+        patterns.all(|it| it.matches('*').count() <= 1)
+            && rule.allowed_methods.iter().all(|it| METHODS.contains(&it.as_str()))
+    };
+    if !(1..=RULES_MAX).contains(&rules.len()) || !rules.iter().all(is_sound) {
+        let methods = METHODS.join(", ");
+        return Err(s3_error!(
+            InvalidRequest,
+            "a CORS configuration must have 1 to {RULES_MAX} rules, allow only the methods {methods}, and use at \
+             most one * in each origin or header"
+        ));
     }
+    bucket_records::put_setting(context, &input.bucket, CORS, Some(&input.cors_configuration))
+        .await
+        .map(|()| Default::default())
+}
 
-    pub async fn delete_bucket_cors(&self, input: dto::DeleteBucketCorsInput) -> S3Result<dto::DeleteBucketCorsOutput> {
-        self.set::<dto::CORSConfiguration>(&input.bucket, CORS, None).await.map(|()| Default::default())
-    }
+pub async fn delete_bucket_cors(
+    context: &RequestContext,
+    input: dto::DeleteBucketCorsInput,
+) -> S3Result<dto::DeleteBucketCorsOutput> {
+    bucket_records::put_setting::<dto::CORSConfiguration>(context, &input.bucket, CORS, None)
+        .await
+        .map(|()| Default::default())
 }

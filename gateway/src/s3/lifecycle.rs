@@ -1,55 +1,47 @@
-//! Lifecycle rules: objects, older versions, delete markers and uploads that go when their time has come.
+//! Lifecycle rules: the operations that configure them, and the evaluation of when a version or an upload expires.
 //!
-//! Every gateway walks the buckets that have rules. None knows of the others: each step names its version, so a second one does nothing.
-//!
-//! **Invariants.** What expires is deleted like everything else. So locks and holds refuse it, and it waits in the trash.
+//! [`super::lifecycle_worker`] applies the rules.
 //!
 //! SPEC: Amazon S3 User Guide, "Lifecycle configuration elements".
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::collections::BTreeSet;
 
-use futures::{StreamExt, stream};
-use pacsvault_client::buckets::ListedVersion;
-use pacsvault_model::{catalog::CommittedVersion, ids::Tenant, wire::v1};
-use pacsvault_ports::peer::ErrorCode;
-use s3s::{S3ErrorCode, S3Result, dto, s3_error};
+use pacsvault_model::wire::v1;
+use s3s::{S3Result, dto, s3_error};
 
 use super::{
-    buckets::setting,
-    call::{Call, Told, cluster_error_code, signed},
-    description::{is_marker, millis, name_of, timestamp},
-    terms::{Tags, pair},
+    bucket_records::{self, setting},
+    context::RequestContext,
+    tags::{self, Tags, pair},
+    values::{millis, signed, timestamp},
 };
-use crate::gateway::Gateway;
 
-const LIFECYCLE: &str = "lifecycle";
+pub const LIFECYCLE: &str = "lifecycle";
 /// Most rules of a bucket, and the longest id of one: those of S3.
 const RULES_MAX: usize = 1_000;
 const ID_CHARS_MAX: usize = 255;
 const DAY_MILLIS: u64 = 86_400_000;
-/// Versions that are deleted at once.
-const AT_ONCE: usize = 16;
 
 /// What a rule is for.
 #[derive(Default)]
-struct Filter {
-    prefix: String,
+pub struct Filter {
+    pub prefix: String,
     tags: Vec<(String, String)>,
     larger_than: Option<i64>,
     smaller_than: Option<i64>,
 }
 
 /// What rules ask of a version.
-struct Facts<'a> {
-    name: &'a str,
-    size_bytes: u64,
-    tags: Tags,
-    stored_millis: u64,
-    age: Age,
+pub struct Facts<'a> {
+    pub name: &'a str,
+    pub size_bytes: u64,
+    pub tags: Tags,
+    pub stored_millis: u64,
+    pub age: Age,
 }
 
 #[derive(Clone, Copy)]
-enum Age {
+pub enum Age {
     /// The current version.
     Current,
     /// A delete marker with nothing behind it.
@@ -84,7 +76,7 @@ fn end_of(days: Option<i32>, since_millis: u64) -> Option<u64> {
     Some((since_millis.div_ceil(DAY_MILLIS) + u64::try_from(days?).ok()?) * DAY_MILLIS)
 }
 
-fn has_passed(days: Option<i32>, since_millis: u64, now_millis: u64) -> bool {
+pub fn has_passed(days: Option<i32>, since_millis: u64, now_millis: u64) -> bool {
     end_of(days, since_millis).is_some_and(|end| end <= now_millis)
 }
 
@@ -94,13 +86,14 @@ fn expiry(expiration: &dto::LifecycleExpiration, stored_millis: u64) -> Option<u
 }
 
 /// The rules of a bucket that are enabled.
-fn enabled(bucket: &v1::BucketRecord) -> S3Result<Vec<(dto::LifecycleRule, Filter)>> {
+pub fn enabled(bucket: &v1::BucketRecord) -> S3Result<Vec<(dto::LifecycleRule, Filter)>> {
     let all: dto::BucketLifecycleConfiguration = setting(bucket, LIFECYCLE)?.unwrap_or_default();
     let enabled = all.rules.into_iter().filter(|rule| rule.status.as_str() == dto::ExpirationStatus::ENABLED);
     Ok(enabled.map(|rule| (rule.clone(), Filter::of(&rule))).collect())
 }
 
-fn is_due((rule, filter): &(dto::LifecycleRule, Filter), facts: &Facts<'_>, now_millis: u64) -> bool {
+pub fn is_due(entry: &(dto::LifecycleRule, Filter), facts: &Facts<'_>, now_millis: u64) -> bool {
+    let (rule, filter) = entry;
     let expires = |it: &dto::LifecycleExpiration| expiry(it, facts.stored_millis).is_some_and(|end| end <= now_millis);
     filter.picks(facts)
         && match facts.age {
@@ -175,198 +168,60 @@ fn check(rule: &dto::LifecycleRule) -> S3Result<()> {
         .map_or(Ok(()), |(_, why)| Err(s3_error!(InvalidArgument, "{why}")))
 }
 
-/// Tells the [`Age`] of the versions of a listing, which come by name, the newest first.
-#[derive(Default)]
-struct Ages {
-    /// Of the name that is being walked, from its current version on: when the last one was stored, and how many were not current.
-    before: Option<(String, u64, i32)>,
-    /// A current delete marker, until it is known whether anything is behind it.
-    marker: Option<CommittedVersion>,
+/// Returns the `x-amz-expiration` header of a current version: its earliest expiry time and the rule that sets
+/// it.
+pub fn expiration_header(
+    context: &RequestContext,
+    bucket: &v1::BucketRecord,
+    name: &str,
+    size_bytes: u64,
+    terms: &v1::VersionSettings,
+    stored_millis: u64,
+) -> Option<String> {
+    let rules = enabled(bucket).ok().filter(|rules| !rules.is_empty())?;
+    let facts = Facts { name, size_bytes, tags: tags::decrypt(context, terms).ok()?, stored_millis, age: Age::Current };
+    let picking = rules.into_iter().filter(|(_, filter)| filter.picks(&facts));
+    let (end, id) = picking.filter_map(|(rule, _)| expiry(&rule.expiration?, stored_millis).zip(rule.id)).min()?;
+    let mut date = Vec::new();
+    timestamp(end).format(dto::TimestampFormat::HttpDate, &mut date).ok()?;
+    let id = String::from_iter(form_urlencoded::byte_serialize(id.as_bytes()));
+    Some(format!("expiry-date=\"{}\", rule-id=\"{id}\"", String::from_utf8_lossy(&date)))
 }
 
-impl Ages {
-    /// Takes the next version, or the end. Answers those whose age is known now.
-    fn next(&mut self, listed: Option<ListedVersion>) -> Vec<(CommittedVersion, Age)> {
-        let name = listed.as_ref().map(|listed| name_of(&listed.stored).to_owned());
-        let lone = self.marker.take().filter(|marker| Some(name_of(marker)) != name.as_deref());
-        let mut known = Vec::from_iter(lone.map(|marker| (marker, Age::LoneMarker)));
-        let Some((ListedVersion { stored: sealed, is_current }, name)) = listed.zip(name) else { return known };
-        match self.before.take().filter(|(before, ..)| *before == name) {
-            Some((_, since_millis, newer)) => {
-                self.before = Some((name, sealed.time.0, newer.saturating_add(1)));
-                known.push((sealed, Age::Noncurrent { since_millis, newer }));
-            }
-            // What a restore has brought back, and the versions that it has put aside, are left to people.
-            None if !is_current || sealed.highest.is_some() => {}
-            None => {
-                self.before = Some((name, sealed.time.0, 0));
-                if is_marker(&sealed) {
-                    self.marker = Some(sealed);
-                } else {
-                    known.push((sealed, Age::Current));
-                }
-            }
-        }
-        known
-    }
+pub async fn get_bucket_lifecycle_configuration(
+    context: &RequestContext,
+    input: dto::GetBucketLifecycleConfigurationInput,
+) -> S3Result<dto::GetBucketLifecycleConfigurationOutput> {
+    let all: Option<dto::BucketLifecycleConfiguration> =
+        setting(&bucket_records::get(context, &input.bucket).await?, LIFECYCLE)?;
+    let rules = Some(all.ok_or_else(|| s3_error!(NoSuchLifecycleConfiguration))?.rules);
+    Ok(dto::GetBucketLifecycleConfigurationOutput { rules, ..Default::default() })
 }
 
-/// Follows the rules of all buckets, for ever.
-pub async fn run(gateway: Arc<Gateway>, every: Duration) {
-    loop {
-        // Gateways that have started together do not walk together.
-        let share = u32::try_from(gateway.client.env().random() % 512).unwrap_or(0);
-        tokio::time::sleep(every * (512 + share) / 1_024).await;
-        let tenants = gateway.client.call(v1::ListBucketsRequest::default()).await.told();
-        for tenant in counted(tenants).map(|reply| reply.tenants).unwrap_or_default() {
-            let Ok(tenant) = tenant.parse::<Tenant>() else { continue };
-            let call = Call {
-                gateway: gateway.clone(),
-                region: "".into(),
-                tenant,
-                signer: None,
-                trailers: None,
-                headers: Arc::default(),
-            };
-            for bucket in counted(gateway.client.buckets(&call.tenant).await.told()).unwrap_or_default() {
-                if bucket.settings.iter().any(|setting| setting.name == LIFECYCLE) {
-                    counted(call.follow_rules(&bucket.name).await);
-                }
-            }
+pub async fn put_bucket_lifecycle_configuration(
+    context: &RequestContext,
+    input: dto::PutBucketLifecycleConfigurationInput,
+) -> S3Result<dto::PutBucketLifecycleConfigurationOutput> {
+    let (mut all, mut ids) = (input.lifecycle_configuration.unwrap_or_default(), BTreeSet::new());
+    if !(1..=RULES_MAX).contains(&all.rules.len()) {
+        return Err(s3_error!(MalformedXML, "a lifecycle configuration must have 1 to {RULES_MAX} rules"));
+    }
+    for rule in &mut all.rules {
+        check(rule)?;
+        if !ids.insert(rule.id.get_or_insert_with(|| format!("{:016x}", context.client().env().random())).clone()) {
+            return Err(s3_error!(InvalidArgument, "lifecycle rule IDs must be unique"));
         }
     }
+    bucket_records::put_setting(context, &input.bucket, LIFECYCLE, Some(&all)).await.map(|()| Default::default())
 }
 
-/// Tells of a failure. The next walk tries again.
-fn counted<T>(result: S3Result<T>) -> Option<T> {
-    let tell = |error: &s3s::S3Error| {
-        metrics::counter!("pacsvault_gateway_s3_lifecycle_failures_total").increment(1);
-        let code = cluster_error_code(error).map(tracing::field::display);
-        tracing::warn!(
-            error = error.code().as_str(),
-            code,
-            "cannot apply lifecycle rules; will retry in the next scan"
-        );
-    };
-    result.inspect_err(tell).ok()
-}
-
-impl Call {
-    async fn rules(&self, bucket: &str) -> S3Result<(v1::Versioning, Vec<(dto::LifecycleRule, Filter)>)> {
-        let bucket = self.bucket(bucket).await?;
-        Ok((bucket.versioning(), enabled(&bucket)?))
-    }
-
-    /// The header x-amz-expiration of a current version: when the first rule takes it, and which.
-    pub(super) fn expiration(
-        &self,
-        bucket: &v1::BucketRecord,
-        (name, size_bytes): (&str, u64),
-        terms: &v1::VersionSettings,
-        stored_millis: u64,
-    ) -> Option<String> {
-        let rules = enabled(bucket).ok().filter(|rules| !rules.is_empty())?;
-        let facts = Facts { name, size_bytes, tags: self.tags(terms).ok()?, stored_millis, age: Age::Current };
-        let picking = rules.into_iter().filter(|(_, filter)| filter.picks(&facts));
-        let (end, id) = picking.filter_map(|(rule, _)| expiry(&rule.expiration?, stored_millis).zip(rule.id)).min()?;
-        let mut date = Vec::new();
-        timestamp(end).format(dto::TimestampFormat::HttpDate, &mut date).ok()?;
-        let id = String::from_iter(form_urlencoded::byte_serialize(id.as_bytes()));
-        Some(format!("expiry-date=\"{}\", rule-id=\"{id}\"", String::from_utf8_lossy(&date)))
-    }
-
-    async fn follow_rules(&self, bucket: &str) -> S3Result<()> {
-        let (expired, now_millis) = (metrics::counter!("pacsvault_gateway_s3_expired_total"), self.now_millis());
-        let (_, rules) = self.rules(bucket).await?;
-        let is_abandoned = |upload: &v1::UploadRecord| {
-            let days =
-                |rule: &dto::LifecycleRule| rule.abort_incomplete_multipart_upload.as_ref()?.days_after_initiation;
-            rules.iter().any(|(rule, it)| {
-                upload.name.starts_with(&it.prefix) && has_passed(days(rule), upload.created_millis, now_millis)
-            })
-        };
-        expired.increment(self.abort_uploads(bucket, is_abandoned).await?);
-        let mut asked =
-            v1::ListObjectsRequest { scope: self.extent(bucket)?.to_string(), versions: true, ..Default::default() };
-        let mut ages = Ages::default();
-        loop {
-            // Anew for each page: who takes a rule back wants it to stop.
-            let (versioning, rules) = self.rules(bucket).await?;
-            if rules.iter().all(|(rule, _)| rule.expiration.is_none() && rule.noncurrent_version_expiration.is_none()) {
-                return Ok(());
-            }
-            let page = self.client().list_objects(asked.clone()).await.or_missing(S3ErrorCode::NoSuchBucket)?;
-            asked.page_token = page.next_page_token;
-            let listed = page.versions.into_iter().map(Some).chain(asked.page_token.is_empty().then_some(None));
-            let mut due = Vec::new();
-            for (sealed, age) in Vec::from_iter(listed.flat_map(|listed| ages.next(listed))) {
-                let (name, size_bytes, tags) =
-                    (name_of(&sealed), sealed.commit.size_bytes, self.tags(&sealed.settings)?);
-                let facts = Facts { name, size_bytes, tags, stored_millis: sealed.time.0, age };
-                if rules.iter().any(|rule| is_due(rule, &facts, now_millis)) {
-                    due.push(self.expire(sealed, matches!(age, Age::Current) && versioning != v1::Versioning::Never));
-                }
-            }
-            let mut expiring = stream::iter(due).buffer_unordered(AT_ONCE);
-            while let Some(is_gone) = expiring.next().await {
-                expired.increment(is_gone?.into());
-            }
-            if asked.page_token.is_empty() {
-                return Ok(());
-            }
-        }
-    }
-
-    /// Deletes a version, or hides it behind a marker. False when it is kept, or somebody was faster.
-    async fn expire(&self, sealed: CommittedVersion, by_marker: bool) -> S3Result<bool> {
-        let is_locked = sealed.settings.legal_hold()
-            || sealed.settings.retention.is_some_and(|it| self.now_millis() < it.until_millis);
-        let done = match (by_marker, is_locked) {
-            (true, _) => self.mark(sealed.commit.key.clone(), Some(sealed.version.0)).await.map(|_| true),
-            (false, true) => Ok(false),
-            (false, false) => self.remove(&[&sealed]).await,
-        };
-        let is_protected = |error: &s3s::S3Error| {
-            matches!(cluster_error_code(error), Some(ErrorCode::LegalHold | ErrorCode::UnderRetention))
-        };
-        match done {
-            Err(error) if *error.code() == S3ErrorCode::PreconditionFailed || is_protected(&error) => Ok(false),
-            done => done,
-        }
-    }
-
-    pub(super) async fn get_bucket_lifecycle_configuration(
-        &self,
-        input: dto::GetBucketLifecycleConfigurationInput,
-    ) -> S3Result<dto::GetBucketLifecycleConfigurationOutput> {
-        let all: Option<dto::BucketLifecycleConfiguration> = setting(&self.bucket(&input.bucket).await?, LIFECYCLE)?;
-        let rules = Some(all.ok_or_else(|| s3_error!(NoSuchLifecycleConfiguration))?.rules);
-        Ok(dto::GetBucketLifecycleConfigurationOutput { rules, ..Default::default() })
-    }
-
-    pub(super) async fn put_bucket_lifecycle_configuration(
-        &self,
-        input: dto::PutBucketLifecycleConfigurationInput,
-    ) -> S3Result<dto::PutBucketLifecycleConfigurationOutput> {
-        let (mut all, mut ids) = (input.lifecycle_configuration.unwrap_or_default(), BTreeSet::new());
-        if !(1..=RULES_MAX).contains(&all.rules.len()) {
-            return Err(s3_error!(MalformedXML, "a lifecycle configuration must have 1 to {RULES_MAX} rules"));
-        }
-        for rule in &mut all.rules {
-            check(rule)?;
-            if !ids.insert(rule.id.get_or_insert_with(|| format!("{:016x}", self.client().env().random())).clone()) {
-                return Err(s3_error!(InvalidArgument, "lifecycle rule IDs must be unique"));
-            }
-        }
-        self.set(&input.bucket, LIFECYCLE, Some(&all)).await.map(|()| Default::default())
-    }
-
-    pub(super) async fn delete_bucket_lifecycle(
-        &self,
-        input: dto::DeleteBucketLifecycleInput,
-    ) -> S3Result<dto::DeleteBucketLifecycleOutput> {
-        self.set::<dto::BucketLifecycleConfiguration>(&input.bucket, LIFECYCLE, None).await.map(|()| Default::default())
-    }
+pub async fn delete_bucket_lifecycle(
+    context: &RequestContext,
+    input: dto::DeleteBucketLifecycleInput,
+) -> S3Result<dto::DeleteBucketLifecycleOutput> {
+    bucket_records::put_setting::<dto::BucketLifecycleConfiguration>(context, &input.bucket, LIFECYCLE, None)
+        .await
+        .map(|()| Default::default())
 }
 
 #[cfg(test)]

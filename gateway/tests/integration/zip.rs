@@ -9,7 +9,7 @@ use std::{
 
 use bytes::Bytes;
 use futures::{StreamExt, stream};
-use pacsvault_gateway::zip::{File, archive};
+use pacsvault_gateway::dicomweb::zip::{File, archive};
 use pacsvault_model::ids::WallMillis;
 
 const MIB: usize = 1 << 20;

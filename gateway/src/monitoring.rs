@@ -1,4 +1,4 @@
-//! Health and metrics over plain HTTP, for whoever watches the gateway.
+//! Serves health checks and Prometheus metrics over plain HTTP.
 
 mod table;
 

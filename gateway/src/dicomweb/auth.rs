@@ -1,4 +1,6 @@
-//! Whom the web door works for. It decides nothing: each request to the vault says who asks.
+//! Sign-in, and the identity of the user on whose behalf a request runs.
+//!
+//! This module does not authorize requests. It forwards the identity with each request to the cluster, which does.
 
 use std::{
     pin::Pin,
@@ -20,8 +22,8 @@ use pacsvault_security::gate::{Gate, sign_in_person, sign_out_person};
 use serde::Deserialize;
 use serde_json::json;
 
-use super::{Failure, Shared, pages};
-use crate::lobby::Pass;
+use super::{pages, response::Failure, state::Shared};
+use crate::net::limiter::AdmissionHandle;
 
 /// An answer whose images are looked up while it is sent: for the same actor.
 struct OnTrail(Trail, Body);
@@ -59,7 +61,7 @@ pub async fn serve(shared: &Shared, actor: Actor, request: Request, next: Next) 
             )
                 .into_response();
         }
-        request.extensions().get().into_iter().for_each(Pass::admit);
+        request.extensions().get().into_iter().for_each(AdmissionHandle::admit);
         next.run(request).await
     };
     on_trail(trail, served).await

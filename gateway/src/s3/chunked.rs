@@ -1,9 +1,11 @@
-//! Bodies in the encoding `aws-chunked`, on their way to `s3s`.
+//! Validates the framing of `aws-chunked` request bodies before `s3s` reads them.
 //!
-//! That crate holds each chunk in memory, and takes the end of a body between two chunks for the end of the content. So chunks without a
-//! signature are cut small here, large ones with a signature are refused, and a body ends well only when it is whole.
+//! `s3s` buffers each chunk in memory, and treats a body that ends between two chunks as complete. This module
+//! therefore splits unsigned chunks into small ones, rejects large signed chunks, and fails a body that is
+//! incomplete.
 //!
-//! SPEC: Amazon S3 API Reference, "Signature Calculations for the Authorization Header: Transferring Payload in Multiple Chunks".
+//! SPEC: Amazon S3 API Reference, "Signature Calculations for the Authorization Header: Transferring Payload in
+//! Multiple Chunks".
 
 use std::io;
 

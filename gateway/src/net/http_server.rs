@@ -1,4 +1,4 @@
-//! Connections of the doors that speak HTTP, with TLS or without.
+//! The HTTP and HTTPS server that the DICOMweb and S3 endpoints share.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -19,22 +19,21 @@ use tokio::{io, net::TcpListener};
 use tokio_rustls::TlsAcceptor;
 use tower::ServiceExt;
 
-use crate::{
-    config::Tls,
-    gateway::Gateway,
-    lobby::{Lobby, Pass},
+use super::{
+    limiter::{AdmissionHandle, PreAuthLimiter},
     tls,
 };
+use crate::config::Tls;
 
 /// How long a connection may be without a request, or without an answer to a probe.
 const IDLE_FOR: Duration = Duration::from_secs(120);
 
-/// Serves `routes` until the gateway stops. A connection is a stranger until a request admits its [`Pass`].
+/// Serves `routes` until `stopped` resolves. A connection is pending until a request uses its [`AdmissionHandle`].
 ///
 /// # Errors
 /// The certificate cannot be used.
 pub async fn serve(
-    gateway: &Gateway,
+    stopped: impl Future<Output = ()>,
     listener: TcpListener,
     secure: Option<Tls>,
     routes: Router,
@@ -42,16 +41,16 @@ pub async fn serve(
     if let Some(settings) = &secure {
         tls::server(settings, &[]).map_err(anyhow::Error::msg)?;
     }
-    let mut stopped = std::pin::pin!(gateway.stopped());
+    let mut stopped = std::pin::pin!(stopped);
     let (ending, port) = (GracefulShutdown::new(), listener.local_addr()?.port());
-    let mut lobby = Lobby::new(listener);
+    let mut limiter = PreAuthLimiter::new(listener);
     loop {
-        let (stream, stranger) = tokio::select! {
-            accepted = lobby.accept() => accepted,
+        let (stream, pending) = tokio::select! {
+            accepted = limiter.accept() => accepted,
             () = &mut stopped => break,
         };
-        let (from, tls, watcher) = (stranger.from, secure.clone(), ending.watcher());
-        let (routes, caller) = (routes.clone(), (from, stranger.pass.clone()));
+        let (from, tls, watcher) = (pending.from, secure.clone(), ending.watcher());
+        let (routes, caller) = (routes.clone(), (from, pending.admission.clone()));
         let served = async move {
             let Some(settings) = tls else { return connection(stream, routes, caller, ("http", port), watcher).await };
             let acceptor = TlsAcceptor::from(tls::server(&settings, &[b"h2", b"http/1.1"])?);
@@ -59,12 +58,12 @@ pub async fn serve(
             connection(stream, routes, caller, ("https", port), watcher).await
         };
         tokio::spawn(async move {
-            if let Some(Err(error)) = stranger.during(served).await {
+            if let Some(Err(error)) = pending.run(served).await {
                 tracing::debug!(remote_addr = %from, error, "HTTP connection closed with an error");
             }
         });
     }
-    drop(lobby);
+    drop(limiter);
     ending.shutdown().await;
     Ok(())
 }
@@ -72,13 +71,13 @@ pub async fn serve(
 async fn connection<S: io::AsyncRead + io::AsyncWrite + Send + Unpin + 'static>(
     stream: S,
     routes: Router,
-    (from, pass): (SocketAddr, Pass),
+    (from, admission): (SocketAddr, AdmissionHandle),
     (scheme, port): (&'static str, u16),
     watcher: Watcher,
 ) -> Result<(), String> {
     let service = routes.map_request(move |mut request: axum::http::Request<hyper::body::Incoming>| {
         request.extensions_mut().insert(ConnectInfo(from));
-        request.extensions_mut().insert(pass.clone());
+        request.extensions_mut().insert(admission.clone());
         // HTTP/2 names the host in the address alone.
         if let Some(host) = request.uri().authority().and_then(|host| HeaderValue::from_str(host.as_str()).ok()) {
             request.headers_mut().insert(header::HOST, host);

@@ -1,4 +1,4 @@
-//! TLS for DICOM and the web, as BCP 195 advises: version 1.2 with forward secrecy, or 1.3.
+//! TLS configuration for all endpoints. As BCP 195 recommends, it allows TLS 1.2 with forward secrecy and TLS 1.3.
 
 use std::{path::Path, sync::Arc};
 

@@ -1,4 +1,5 @@
-//! Where `s3s` differs from S3 in what clients rely on: the name of the file in a form, and the words of some answers.
+//! Corrects differences between `s3s` and Amazon S3 that affect clients: `${filename}` in POST forms, and the text
+//! of some responses.
 
 use axum::{body::Body, extract::Request, response::Response};
 use bytes::Bytes;

@@ -1,12 +1,13 @@
-//! A ZIP archive that is written while its files come (`SPEC: PKWARE APPNOTE 6.3.10 §4.3, §4.5.3`).
+//! Streams a ZIP archive while its files are being read (`SPEC: PKWARE APPNOTE 6.3.10 §4.3, §4.5.3`).
 //!
 //! ```text
-//! for each file:  local header · content as it is · data descriptor with checksum and size
-//! at the end:     one central header for each file · ZIP64 end and its locator, if needed · end
+//!   for each file:  local header · uncompressed content · data descriptor with checksum and size
+//!   at the end:     one central header per file · ZIP64 end record and locator, if needed · end record
 //! ```
 //!
-//! **Invariants.** Of each file only its central header is kept: some 200 bytes. The fields of ZIP64 are written only where a number needs
-//! them, so small archives open everywhere. After an error nothing follows: without its end, no reader takes an archive for whole.
+//! **Invariants.** Only the central header of each file, about 200 bytes, stays in memory. ZIP64 fields are written
+//! only where a value requires them, so that every tool can open a small archive. Nothing is written after an
+//! error, and without the end record no reader accepts the archive as complete.
 
 use std::io;
 

@@ -1,12 +1,9 @@
-//! What is kept beside the content of an object and never changes: its ETag, checksum, headers and metadata.
+//! The immutable metadata of an object version: its ETag, checksum, stored headers and user metadata.
 //!
-//! It is one attribute of the version, as JSON. So it is encrypted like the attributes of an image, and stands in the labels of the shards.
+//! The metadata is stored as JSON in one attribute of the version. It is therefore encrypted like the attributes of
+//! a DICOM instance, and it is included in the shard labels.
 
-use std::{
-    collections::BTreeMap,
-    ops::Range,
-    time::{Duration, SystemTime},
-};
+use std::{collections::BTreeMap, ops::Range};
 
 use base64::{Engine, prelude::BASE64_STANDARD};
 use pacsvault_model::{
@@ -17,6 +14,8 @@ use pacsvault_model::{
 };
 use s3s::{S3Result, checksum::ChecksumHasher, dto, s3_error};
 use serde::{Deserialize, Serialize};
+
+use super::values::hex;
 
 /// A private tag that no DICOM attribute of ours has.
 const TAG: u32 = 0x7fe1_1001;
@@ -30,7 +29,7 @@ const LATER_BYTES: usize = 176;
 /// Of one version, or of an upload.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Description {
+pub struct ObjectMetadata {
     /// Without quotes. The MD5 of the content; of an upload in parts, that of their MD5s, then `-` and their count.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub etag: String,
@@ -70,7 +69,7 @@ pub enum Algorithm {
 /// The checksum among the five fields that requests have for one.
 macro_rules! checksum_in {
     ($it:expr) => {
-        $crate::s3::description::Checksum::among([
+        $crate::s3::metadata::Checksum::among([
             &$it.checksum_crc32,
             &$it.checksum_crc32c,
             &$it.checksum_crc64nvme,
@@ -85,7 +84,7 @@ macro_rules! with_checksum {
     ($checksum:expr, $answer:expr) => {{
         let mut it = $answer;
         [it.checksum_crc32, it.checksum_crc32c, it.checksum_crc64nvme, it.checksum_sha1, it.checksum_sha256] =
-            $crate::s3::description::Checksum::fields($checksum);
+            $crate::s3::metadata::Checksum::fields($checksum);
         it
     }};
 }
@@ -162,7 +161,7 @@ impl Checksum {
     }
 }
 
-impl Description {
+impl ObjectMetadata {
     /// That of a version. What came through another door has no MD5: its ETag is of its BLAKE3, and looks like that of an upload in parts,
     /// which no client takes for an MD5.
     pub fn of(sealed: &CommittedVersion) -> Self {
@@ -243,16 +242,7 @@ pub fn version_id(sealed: &CommittedVersion) -> String {
     }
 }
 
-pub fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
-/// Milliseconds since 1970 as a date of S3, which has none beyond the year 9999.
-pub fn timestamp(millis: u64) -> dto::Timestamp {
-    (SystemTime::UNIX_EPOCH + Duration::from_millis(millis.min(253_402_300_799_999))).into()
-}
-
-/// The reverse; 0 of all that is earlier.
-pub fn millis(timestamp: &dto::Timestamp) -> u64 {
-    u64::try_from(time::OffsetDateTime::from(timestamp.clone()).unix_timestamp_nanos() / 1_000_000).unwrap_or(0)
+/// Returns the server-side encryption algorithm, which is the same for every object.
+pub fn encryption() -> Option<dto::ServerSideEncryption> {
+    Some(dto::ServerSideEncryption::from_static(dto::ServerSideEncryption::AES256))
 }

@@ -1,9 +1,9 @@
-//! The door for DIMSE: who may come in, and on what both sides agree.
+//! Accepts DIMSE connections, negotiates associations and dispatches their requests to the services.
 //!
-//! **Invariants.** A peer that says nothing, or nothing sensible, holds a place among its like only, and not for long: associations that
-//! were agreed on have places of their own. What a peer may do follows from its title, by the configuration and the policy;
-//! titles prove nothing, so where that
-//! matters TLS with certificates is asked for.
+//! **Invariants.** A peer that sends nothing or sends invalid data occupies only a pre-authentication slot, and
+//! only briefly. Established associations have separate slots. The configuration and the policy grant permissions
+//! by AE title. An AE title does not authenticate a peer, so deployments that need authentication must require TLS
+//! with client certificates.
 
 use std::{
     collections::HashMap,
@@ -20,7 +20,6 @@ use pacsvault_ports::{
 use tokio::{
     io::{AsyncRead, AsyncWrite, AsyncWriteExt},
     net::{TcpListener, TcpStream},
-    sync::OnceCell,
     task::JoinSet,
 };
 use tokio_rustls::TlsAcceptor;
@@ -28,15 +27,18 @@ use tokio_rustls::TlsAcceptor;
 use super::{
     association::{Association, Context, Patience, Request, Service},
     command::{DESTINATION, field, status},
+    commitment::{COMMITMENT, CommitmentService},
+    find::FindService,
     pdu::{Answered, Event, Incoming, PDU_BYTES, Proposed, Rejection, Terms},
+    retrieve::RetrieveService,
+    store::StoreService,
 };
 use crate::{
     classes::{RETIRED, STORAGE},
     config::{Peer, Right},
     gateway::Gateway,
-    lobby::Lobby,
+    net::{limiter::PreAuthLimiter, tls},
     syntax::{EXPLICIT_LITTLE, IMPLICIT_LITTLE, syntax},
-    tls,
 };
 
 /// Requests of one association that are answered at once, when the peer agreed on more than one.
@@ -47,8 +49,6 @@ pub(crate) const PATIENCE: Patience = Patience { idle: Duration::from_secs(15 * 
 
 /// Verification.
 pub const ECHO: &str = "1.2.840.10008.1.1";
-/// Storage Commitment Push Model.
-pub const COMMITMENT: &str = "1.2.840.10008.1.20.1";
 /// Find, move and get; of patients, of studies, and of both (retired).
 pub const QUERIES: [(&str, &str, u16); 9] = [
     ("1.2.840.10008.5.1.4.1.2.1.1", "Patient Root Query/Retrieve Information Model - FIND", field::FIND),
@@ -82,19 +82,19 @@ pub fn is_storage(class: &str, private: bool) -> bool {
 
 /// Accepts connections until the gateway stops, and ends when their associations have. `with_tls`: each begins with a handshake.
 pub async fn listen(gateway: Arc<Gateway>, listener: TcpListener, with_tls: bool) {
-    let mut lobby = Lobby::new(listener);
+    let mut limiter = PreAuthLimiter::new(listener);
     let places = Arc::new(Places { most: gateway.config().dicom.associations, taken: Mutex::default() });
     let mut stopped = std::pin::pin!(gateway.stopped());
     let mut running = JoinSet::new();
     loop {
-        let (stream, stranger) = tokio::select! {
-            accepted = lobby.accept() => accepted,
+        let (stream, pending) = tokio::select! {
+            accepted = limiter.accept() => accepted,
             Some(_) = running.join_next(), if !running.is_empty() => continue,
             () = &mut stopped => break,
         };
-        let (gateway, places, from) = (gateway.clone(), places.clone(), stranger.from);
+        let (gateway, places, from) = (gateway.clone(), places.clone(), pending.from);
         running.spawn(async move {
-            match stranger.during(greet(&gateway, stream, from, with_tls, &places)).await {
+            match pending.run(greet(&gateway, stream, from, with_tls, &places)).await {
                 Some(Ok(Some(agreed))) => agreed.await,
                 Some(Ok(None)) => {}
                 Some(Err(error)) => tracing::info!(remote_addr = %from, %error, "association negotiation failed"),
@@ -104,7 +104,7 @@ pub async fn listen(gateway: Arc<Gateway>, listener: TcpListener, with_tls: bool
             }
         });
     }
-    drop(lobby);
+    drop(limiter);
     while running.join_next().await.is_some() {}
 }
 
@@ -222,7 +222,7 @@ async fn agree<S: AsyncRead + AsyncWrite + Send + Unpin + 'static>(
     let titles = (terms.calling.clone(), terms.called.clone());
     let association = Association::new(titles, contexts, Box::new(writer), terms.pdu_bytes);
     tracing::info!(remote_addr = %from, peer = terms.calling, implementation = terms.implementation, "association accepted");
-    let services: Arc<dyn Service> = Arc::new(Services { gateway: gateway.clone(), peer, may_store: OnceCell::new() });
+    let services: Arc<dyn Service> = Arc::new(Services::new(gateway, peer));
     let gateway = gateway.clone();
     Ok(Some(Box::pin(async move {
         let gauge = metrics::gauge!("pacsvault_gateway_associations");
@@ -289,14 +289,26 @@ fn choose(proposed: &Proposed, peer: &Peer, is_provider: bool) -> Result<String,
     plain.map(str::to_owned).ok_or(4)
 }
 
-/// All services for one peer.
-pub struct Services {
-    /// The vault behind it.
-    pub gateway: Arc<Gateway>,
-    /// What the peer may do.
-    pub peer: Peer,
-    /// Set when the vault had nothing against its first image.
-    pub may_store: OnceCell<()>,
+/// Dispatches the requests of one association to the DIMSE services.
+struct Services {
+    peer: Arc<Peer>,
+    store: StoreService,
+    find: FindService,
+    retrieve: RetrieveService,
+    commitment: CommitmentService,
+}
+
+impl Services {
+    fn new(gateway: &Arc<Gateway>, peer: Peer) -> Self {
+        let peer = Arc::new(peer);
+        Self {
+            store: StoreService::new(gateway.clone(), peer.clone()),
+            find: FindService::new(gateway.client.clone(), peer.tenant.clone()),
+            retrieve: RetrieveService::new(gateway.clone(), peer.clone()),
+            commitment: CommitmentService::new(gateway.clone(), peer.tenant.clone()),
+            peer,
+        }
+    }
 }
 
 impl Service for Services {
@@ -312,12 +324,12 @@ impl Service for Services {
             match asked {
                 field::ECHO => request.answer(&request.command.answer(status::SUCCESS)).await,
                 field::STORE if is_storage(&class, self.peer.private) && self.peer.may.contains(&Right::Store) => {
-                    self.store(request).await
+                    self.store.store(request).await
                 }
-                field::FIND if is_query(asked) => self.find(request).await,
-                field::MOVE if is_query(asked) => self.move_images(request).await,
-                field::GET if is_query(asked) => self.get_images(request).await,
-                field::ACTION if class == COMMITMENT => self.commit(request).await,
+                field::FIND if is_query(asked) => self.find.find(request).await,
+                field::MOVE if is_query(asked) => self.retrieve.move_images(request).await,
+                field::GET if is_query(asked) => self.retrieve.get_images(request).await,
+                field::ACTION if class == COMMITMENT => self.commitment.commit(request).await,
                 _ => {
                     let answer = request.command.answer(status::NO_SUCH_OPERATION);
                     // What follows an unknown command is passed over.

@@ -1,0 +1,66 @@
+//! Reads and updates the catalog record of a bucket, including its named XML settings (tags, CORS and lifecycle).
+//!
+//! The bucket, object and multipart operations all use this module.
+
+use pacsvault_model::{
+    catalog::govern::bucket::{Kind, SETTING_BYTES_MAX, STUDIES},
+    wire::v1,
+};
+use pacsvault_ports::peer::ErrorCode;
+use s3s::{S3Error, S3ErrorCode, S3Result, s3_error, xml};
+
+use super::{context::RequestContext, error::IntoS3Result};
+
+/// Returns the current record of a bucket. The `studies` bucket always exists.
+pub async fn get(context: &RequestContext, bucket: &str) -> S3Result<v1::BucketRecord> {
+    let found = context.client().bucket(&context.scope(bucket)?).await.into_s3()?;
+    let studies = || (bucket == STUDIES).then(|| v1::BucketRecord { name: STUDIES.to_owned(), ..Default::default() });
+    studies().or(found).ok_or_else(|| s3_error!(NoSuchBucket))
+}
+
+/// Returns the record of a bucket before an upload. Denies an unauthorized caller early, so that the upload
+/// uses no space.
+pub async fn get_for_write(context: &RequestContext, bucket: &str) -> S3Result<v1::BucketRecord> {
+    context
+        .client()
+        .bucket_for_write(&context.writable_scope(bucket)?)
+        .await
+        .into_s3()?
+        .ok_or_else(|| s3_error!(NoSuchBucket))
+}
+
+/// Applies a change to a bucket. Fails with `unmet` if the state of the bucket does not allow the change.
+pub async fn update(context: &RequestContext, bucket: &str, kind: Kind, unmet: S3ErrorCode) -> S3Result<()> {
+    match context.client().change_bucket(&context.writable_scope(bucket)?, kind).await {
+        Err(fault) if fault.code == ErrorCode::PreconditionFailed => Err(S3Error::with_message(unmet, fault.message)),
+        changed => changed.map(drop).or_missing(S3ErrorCode::NoSuchBucket),
+    }
+}
+
+/// Parses the setting called `name`, if the bucket has one.
+pub fn setting<T: for<'a> xml::Deserialize<'a>>(bucket: &v1::BucketRecord, name: &str) -> S3Result<Option<T>> {
+    let read = |it: &v1::BucketSetting| T::deserialize(&mut xml::Deserializer::new(it.value.as_bytes()));
+    bucket.settings.iter().find(|it| it.name == name).map(read).transpose().map_err(S3Error::internal_error)
+}
+
+/// Stores the setting called `name`, or removes it if `value` is `None`.
+pub async fn put_setting<T: xml::Serialize + Sync>(
+    context: &RequestContext,
+    bucket: &str,
+    name: &str,
+    value: Option<&T>,
+) -> S3Result<()> {
+    let mut text = Vec::new();
+    value
+        .iter()
+        .try_for_each(|it| it.serialize(&mut xml::Serializer::new(&mut text)))
+        .map_err(S3Error::internal_error)?;
+    if text.len() > SETTING_BYTES_MAX {
+        return Err(s3_error!(
+            MaxMessageLengthExceeded,
+            "the configuration exceeds the limit of {SETTING_BYTES_MAX} bytes"
+        ));
+    }
+    let setting = v1::BucketSetting { name: name.to_owned(), value: String::from_utf8_lossy(&text).into_owned() };
+    update(context, bucket, Kind::Setting(setting), S3ErrorCode::InvalidBucketState).await
+}
