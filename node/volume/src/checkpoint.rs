@@ -1,24 +1,24 @@
-//! Checkpoints of the index: what the records of a segment did to it, in a small file beside the segment.
+//! The checkpoint file of a segment, which lists the changes that the segment's records made to the index.
 //!
-//! Opening a volume follows all its records, and for long ones that is a read each. But a segment is only ever appended to: what
-//! following its beginning has told once holds as long as it is there. So opening takes the beginning of each segment from its
-//! checkpoint, and follows the records behind that. It is saved when a segment ends, and after every 128 MiB of the newest one.
+//! Without checkpoints, recovery reads the header of every record, which costs one read for each large record. Segments
+//! are append-only, so a summary of the beginning of a segment stays valid for as long as the segment exists. Recovery
+//! therefore loads the checkpoint of each segment and scans only the records after it.
 //!
-//! **Why one for each segment**, and not one of the whole index: what was deleted, moved or written anew later is in the records of
-//! later segments, which are applied after it as ever. So that of a segment that has ended is never out of date, and never written
-//! again. One of the whole index would be written again and again, however little has changed, and would have to be told apart
-//! from what was freed or written since, also by a release that does not know it. A clean stop writes nothing, and `kill -9` costs
-//! no more.
+//! **Why each segment has its own checkpoint.** Later deletions, moves and rewrites are records in later segments, and
+//! recovery applies them afterward as usual. The checkpoint of a finished segment is therefore never stale and never
+//! rewritten. A checkpoint of the entire index would be rewritten repeatedly, however little had changed, and would
+//! have to be reconciled with segments that were freed or written since, even by a release that does not know about
+//! checkpoints. With this design a clean shutdown writes nothing, and `kill -9` costs no more than a clean shutdown.
 //!
 //! **Invariants.**
-//! - A checkpoint is a cache. It is believed if it is whole, of this volume, and of a segment that begins as it says and in which
-//!   the last record that it tells of lies where it lay: else the segment is read from its beginning. No release writes to what
-//!   lies before the newest record, and no segment takes the number of another one.
-//! - It holds what was durable, in the order of the log, and was decided for good: nothing is saved while the mark that names void
-//!   records is due.
-//! - A segment in which opening met damage gets none. It is read at every opening, and its damage is told every time.
+//! - A checkpoint is a cache. It is used only if it is intact, belongs to this volume, matches the segment header, and
+//!   its last record is still at the recorded offset. Otherwise the segment is scanned from the start. No release
+//!   modifies anything before the newest record, and segment numbers are never reused.
+//! - A checkpoint lists, in log order, only records that are durable and final. None is saved while a mark that names
+//!   void records is pending.
+//! - A segment in which recovery found corruption has no checkpoint. Every recovery scans it and reports the corruption.
 //!
-//! Memory: the changes of the newest segment, 32 bytes for each record in it.
+//! The changes of the newest segment are kept in memory, at a cost of 32 bytes for each record.
 //!
 //! `index-<sequence of the segment, 16 hex digits>.pvs`:
 //! ```text
@@ -37,12 +37,10 @@ use pacsvault_model::{checksum::crc32c, shard::ShardId};
 use pacsvault_ports::disk::Disk;
 
 use crate::{
-    error::Error,
-    format::{Identity, SegmentHeader, Stamp, parse_name},
-    index::{Key, Place},
-    mend::Guide,
-    publish::publish,
-    store::{Store, to_usize},
+    atomic_file::replace_file,
+    format::{Identity, SegmentHeader, Stamp, parse_name, to_usize},
+    location::{Key, Location},
+    segment_metadata::MetadataCopy,
 };
 
 const MAGIC: &[u8; 8] = b"PVSINDEX";
@@ -52,8 +50,6 @@ const HEAD_BYTES: usize = 128;
 const CHANGE_BYTES: usize = 32;
 const STORED: u8 = 1;
 const DELETED: u8 = 2;
-/// The newest segment gets a checkpoint after so many bytes: what opening has to follow are a thousand records of 128 KiB.
-const UNSAVED_BYTES_MAX: u64 = 128 << 20;
 
 /// File name of the checkpoint of segment `sequence`.
 pub(crate) fn checkpoint_name(sequence: u64) -> String {
@@ -68,9 +64,9 @@ pub(crate) fn checkpoint_of(name: &str) -> Option<u64> {
 /// What a record did to the index.
 pub(crate) enum Change {
     /// The shard lies here.
-    Stored(ShardId, Place),
+    Stored(ShardId, Location),
     /// The record of the shard here counts no more.
-    Deleted(ShardId, Place),
+    Deleted(ShardId, Location),
 }
 
 /// Changes in the order of their records, as a checkpoint has them.
@@ -83,22 +79,22 @@ impl Changes {
     }
 
     pub(crate) fn push(&mut self, change: Change) {
-        let (kind, id, place) = match change {
-            Change::Stored(id, place) => (STORED, id, place),
-            Change::Deleted(id, place) => (DELETED, id, place),
+        let (kind, id, location) = match change {
+            Change::Stored(id, location) => (STORED, id, location),
+            Change::Deleted(id, location) => (DELETED, id, location),
         };
         self.0.extend_from_slice(&Key::from(id).0);
         self.0.push(kind);
-        self.0.extend_from_slice(&place.encode());
+        self.0.extend_from_slice(&location.encode());
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = Change> {
         self.0.chunks_exact(CHANGE_BYTES).map(|bytes| {
-            let (mut key, mut place) = ([0; 21], [0; 10]);
+            let (mut key, mut location) = ([0; 21], [0; 10]);
             key.copy_from_slice(&bytes[..21]);
-            place.copy_from_slice(&bytes[22..]);
-            let (id, place) = (Key(key).into(), Place::decode(place));
-            if bytes[21] == STORED { Change::Stored(id, place) } else { Change::Deleted(id, place) }
+            location.copy_from_slice(&bytes[22..]);
+            let (id, location) = (Key(key).into(), Location::decode(location));
+            if bytes[21] == STORED { Change::Stored(id, location) } else { Change::Deleted(id, location) }
         })
     }
 }
@@ -108,7 +104,7 @@ pub(crate) struct Checkpoint {
     pub(crate) head: SegmentHeader,
     /// The last record in it.
     pub(crate) last: Stamp,
-    pub(crate) marks: Vec<Guide>,
+    pub(crate) marks: Vec<MetadataCopy>,
     pub(crate) changes: Changes,
 }
 
@@ -144,7 +140,7 @@ impl Checkpoint {
             bytes.split_at_checked(to_usize(u32::from_le_bytes(*marks_bytes).into())).ok_or(SHORT)?;
         let mut marks = Vec::new();
         while !rest.is_empty() {
-            marks.push(Guide::decode(&mut rest).ok_or(SHORT)?);
+            marks.push(MetadataCopy::decode(&mut rest).ok_or(SHORT)?);
         }
         Ok(Self { head, last, marks, changes: Changes(changes.to_vec()) })
     }
@@ -174,7 +170,7 @@ impl Checkpoint {
 
     /// Saves it beside its segment.
     pub(crate) fn save(&self, disk: &dyn Disk, identity: &Identity) -> io::Result<()> {
-        publish(disk, &checkpoint_name(self.head.sequence), &self.encode(identity))
+        replace_file(disk, &checkpoint_name(self.head.sequence), &self.encode(identity))
     }
 }
 
@@ -186,47 +182,4 @@ fn beginning(identity: &Identity, head: &SegmentHeader) -> Vec<u8> {
     bytes.extend_from_slice(&identity.encode()[..IDENTITY_BYTES]);
     bytes.extend_from_slice(&head.encode()[..HEAD_BYTES]);
     bytes
-}
-
-impl Store {
-    /// True when a segment lacks a checkpoint: call [`Store::save_checkpoints`] in the background.
-    pub fn wants_checkpoint(&self) -> bool {
-        self.read_table().lacks_checkpoint(UNSAVED_BYTES_MAX).is_some() && self.poison.get().is_none()
-    }
-
-    /// Saves the checkpoints that segments lack, while appends go on. One that is refused is left: the next opening reads more. Whoever
-    /// finds others at it leaves it to them.
-    /// # Errors
-    /// [`Error::Write`], [`Error::Poisoned`].
-    pub fn save_checkpoints(&self) -> Result<(), Error> {
-        self.save_checkpoints_after(UNSAVED_BYTES_MAX)
-    }
-
-    /// As [`Store::save_checkpoints`], of the newest segment after so many bytes.
-    pub(crate) fn save_checkpoints_after(&self, unsaved_bytes: u64) -> Result<(), Error> {
-        let Ok(_one_at_a_time) = self.publishing.try_lock() else { return Ok(()) };
-        while let Some(checkpoint) = self.next_checkpoint(unsaved_bytes)? {
-            match checkpoint.save(&*self.disk, &self.identity) {
-                Ok(()) => {}
-                Err(error) => match self.refused("save a segment checkpoint", error) {
-                    error @ (Error::Full { .. } | Error::Lacking { .. }) => {
-                        tracing::info!(volume = %self.volume(), %error, "cannot save a segment checkpoint; continuing without it");
-                    }
-                    error => return Err(error),
-                },
-            }
-        }
-        Ok(())
-    }
-
-    fn next_checkpoint(&self, unsaved_bytes: u64) -> Result<Option<Checkpoint>, Error> {
-        // Who has the writer's lock finds all batches synced, and all that they did in the table.
-        let writer = self.lock_writer()?;
-        if writer.mark.is_some() {
-            return Ok(None);
-        }
-        let mut table = self.write_table();
-        let lacking = table.lacks_checkpoint(unsaved_bytes);
-        Ok(lacking.and_then(|sequence| table.checkpoint(sequence)))
-    }
 }

@@ -8,7 +8,7 @@ use pacsvault_model::{
 };
 use pacsvault_ports::peer::{Class, ErrorCode, RequestError};
 
-use crate::blame::Lack;
+use crate::io_error::Lack;
 
 /// Why a volume did not do what it was asked.
 #[derive(Debug, Clone, thiserror::Error)]

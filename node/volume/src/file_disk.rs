@@ -29,8 +29,8 @@ use rustix::{
 };
 
 use crate::{
-    blame::{Blame, located},
-    place::Place,
+    directory::Place,
+    io_error::{Blame, located},
 };
 
 const LOCK_NAME: &str = "volume.lock";

@@ -10,7 +10,7 @@
 //! - A batch (what one sync covers) begins on a 4 KiB boundary and is padded to one: no write ever touches a sector that
 //!   holds an acknowledged record.
 //!
-//! Beside these lie notes (see `note`) and checkpoints (see `checkpoint`), on which nothing rests.
+//! Beside these lie notes (see `state_file`) and checkpoints (see `checkpoint`), on which nothing rests.
 //!
 //! `volume.id`, 4096 bytes:
 //! ```text
@@ -171,6 +171,11 @@ pub struct Tombstone {
 /// `bytes` rounded up to a multiple of `unit`.
 pub fn align(bytes: u64, unit: u64) -> u64 {
     bytes.div_ceil(unit) * unit
+}
+
+/// Converts a length within one record or buffer, which is far smaller than the address space.
+pub(crate) fn to_usize(bytes: u64) -> usize {
+    usize::try_from(bytes).expect("records fit the address space")
 }
 
 /// File name of segment `sequence`.

@@ -1,29 +1,28 @@
-//! What the volume holds, in memory: where each shard lies, and what each segment still has to be kept for.
+//! The in-memory index: the location of each shard, and the reasons why each segment must still be kept.
 //!
 //! **Invariants.**
-//! - A segment's `live` equals the index entries that point into it.
-//! - Every record on the disk that no longer counts has a *witness* as long as its segment exists: a tombstone that names its
-//!   place, or a later record of the same shard. A witness lies in the same segment, or in one whose `targets` counts it.
-//!   A segment with targets is never reused. So a witness never goes before what it witnesses against, and no record that
-//!   was deleted or superseded comes back.
-//! - A superseded record is `owed` a tombstone until one is durable: only then does its place have a witness that names it.
-//!   What an opening cannot read is nothing to it: should it be read again later, it is a copy that nothing names, and swept.
+//! - A segment's `live` count equals the number of index entries that point into it.
+//! - Every obsolete record on disk has a *witness* for as long as its segment exists: either a tombstone that names its
+//!   location, or a later record of the same shard. The witness is in the same segment, or in a segment whose `targets`
+//!   counts it. A segment with targets is never reused. A witness therefore never disappears before the record that it
+//!   invalidates, and a deleted or superseded record never reappears.
+//! - A superseded record is listed in `owed` until a tombstone for it is durable, because only a tombstone names its
+//!   location. Recovery ignores a record that it cannot read. If that record becomes readable again later, it is an
+//!   unreferenced copy, and the sweep removes it.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::Arc,
+    sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard},
 };
 
-use pacsvault_model::{
-    ids::{ShardIndex, StripeIndex, WriteId},
-    shard::ShardId,
-};
+use pacsvault_model::shard::ShardId;
 use pacsvault_ports::disk::DiskFile;
 
 use crate::{
     checkpoint::{Change, Changes, Checkpoint},
     format::{RECORD_ALIGN, SegmentHeader, Stamp, Tombstone},
-    mend::Guide,
+    location::{Key, Location},
+    segment_metadata::MetadataCopy,
 };
 
 /// Least gain for which compaction empties a segment that is more than half in use: far more than its batches are padded by.
@@ -32,75 +31,25 @@ const GAIN_BYTES_MIN: u64 = 64 << 10;
 /// The checkpoint of the newest segment is saved anew only after so many times its own bytes were written: 3 % more writes at most.
 const RESAVE_FACTOR: u64 = 32;
 
-/// A shard id in 21 bytes whose order is that of [`ShardId`].
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Key(pub(crate) [u8; 21]);
+/// The index table and its lock, which is the last in the lock order and is never held during I/O.
+pub(crate) struct Index(RwLock<Table>);
 
-impl From<ShardId> for Key {
-    fn from(id: ShardId) -> Self {
-        let mut bytes = [0; 21];
-        bytes[..16].copy_from_slice(&id.instance.0);
-        bytes[16..20].copy_from_slice(&id.stripe.0.to_be_bytes());
-        bytes[20] = id.shard.0;
-        Self(bytes)
-    }
-}
-
-impl From<Key> for ShardId {
-    fn from(Key(bytes): Key) -> Self {
-        let (mut instance, mut stripe) = ([0; 16], [0; 4]);
-        instance.copy_from_slice(&bytes[..16]);
-        stripe.copy_from_slice(&bytes[16..20]);
-        Self {
-            instance: WriteId(instance),
-            stripe: StripeIndex(u32::from_be_bytes(stripe)),
-            shard: ShardIndex(bytes[20]),
-        }
-    }
-}
-
-/// Where a record lies, in 12 bytes: segments below 2^32, offsets below 2 TiB, spans below 32 MiB.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Place {
-    sequence: u32,
-    units: u32,
-    span_units: u16,
-}
-
-impl Place {
-    /// `None` beyond the bounds above, which no volume reaches that we wrote.
-    pub(crate) fn new(sequence: u64, offset: u64, span_bytes: u64) -> Option<Self> {
-        Some(Self {
-            sequence: u32::try_from(sequence).ok()?,
-            units: u32::try_from(offset / RECORD_ALIGN).ok()?,
-            span_units: u16::try_from(span_bytes / RECORD_ALIGN).ok()?,
-        })
+impl Index {
+    pub(crate) fn new(table: Table) -> Self {
+        Self(RwLock::new(table))
     }
 
-    pub(crate) fn sequence(self) -> u64 {
-        u64::from(self.sequence)
+    pub(crate) fn read(&self) -> RwLockReadGuard<'_, Table> {
+        self.0.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(crate) fn offset(self) -> u64 {
-        u64::from(self.units) * RECORD_ALIGN
+    /// Locks the table for reading if that is possible without blocking.
+    pub(crate) fn try_read(&self) -> Option<RwLockReadGuard<'_, Table>> {
+        self.0.try_read().ok()
     }
 
-    pub(crate) fn span_bytes(self) -> u64 {
-        u64::from(self.span_units) * RECORD_ALIGN
-    }
-
-    /// Span, segment and offset, as checkpoints have them.
-    pub(crate) fn encode(self) -> [u8; 10] {
-        let mut bytes = [0; 10];
-        bytes[..2].copy_from_slice(&self.span_units.to_le_bytes());
-        bytes[2..6].copy_from_slice(&self.sequence.to_le_bytes());
-        bytes[6..].copy_from_slice(&self.units.to_le_bytes());
-        bytes
-    }
-
-    pub(crate) fn decode([a, b, c, d, e, f, g, h, i, j]: [u8; 10]) -> Self {
-        let (span_units, sequence) = (u16::from_le_bytes([a, b]), u32::from_le_bytes([c, d, e, f]));
-        Self { sequence, units: u32::from_le_bytes([g, h, i, j]), span_units }
+    pub(crate) fn write(&self) -> RwLockWriteGuard<'_, Table> {
+        self.0.write().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -132,7 +81,7 @@ pub(crate) struct Segment {
     pub(crate) head: Option<SegmentHeader>,
     /// Where lives of the volume begin in it: two sectors for each start of the volume whose first write went here, so never
     /// more bytes than the segment has.
-    pub(crate) marks: Vec<Guide>,
+    pub(crate) marks: Vec<MetadataCopy>,
     /// Its last record.
     pub(crate) last: Option<Stamp>,
     /// What its records did, for its checkpoint; `None` when that is complete, or is not to be made.
@@ -184,7 +133,7 @@ struct Owed {
 /// Index and segments together.
 #[derive(Default)]
 pub(crate) struct Table {
-    index: BTreeMap<Key, Place>,
+    index: BTreeMap<Key, Location>,
     pub(crate) segments: BTreeMap<u64, Segment>,
     /// Written, not yet durable.
     in_flight: BTreeSet<Key>,
@@ -193,38 +142,38 @@ pub(crate) struct Table {
 }
 
 impl Table {
-    pub(crate) fn find(&self, id: ShardId) -> Option<Place> {
+    pub(crate) fn find(&self, id: ShardId) -> Option<Location> {
         self.index.get(&id.into()).copied()
     }
 
     /// The place of a shard and the file it lies in.
-    pub(crate) fn locate(&self, id: ShardId) -> Option<(Place, Arc<dyn DiskFile>)> {
-        let place = self.find(id)?;
-        let segment = self.segments.get(&place.sequence())?;
-        Some((place, segment.file.clone()))
+    pub(crate) fn locate(&self, id: ShardId) -> Option<(Location, Arc<dyn DiskFile>)> {
+        let location = self.find(id)?;
+        let segment = self.segments.get(&location.sequence())?;
+        Some((location, segment.file.clone()))
     }
 
-    pub(crate) fn insert(&mut self, id: ShardId, place: Place) {
-        if let Some(old) = self.index.insert(id.into(), place) {
+    pub(crate) fn insert(&mut self, id: ShardId, location: Location) {
+        if let Some(old) = self.index.insert(id.into(), location) {
             self.forget(old);
-            self.owe(id, old, place.sequence());
+            self.owe(id, old, location.sequence());
         }
-        if let Some(segment) = self.segments.get_mut(&place.sequence()) {
+        if let Some(segment) = self.segments.get_mut(&location.sequence()) {
             segment.live += 1;
-            segment.live_bytes += place.span_bytes();
-            segment.note(Change::Stored(id, place));
+            segment.live_bytes += location.span_bytes();
+            segment.note(Change::Stored(id, location));
         }
     }
 
-    fn forget(&mut self, place: Place) {
-        if let Some(segment) = self.segments.get_mut(&place.sequence()) {
+    fn forget(&mut self, location: Location) {
+        if let Some(segment) = self.segments.get_mut(&location.sequence()) {
             segment.live -= 1;
-            segment.live_bytes -= place.span_bytes();
+            segment.live_bytes -= location.span_bytes();
         }
     }
 
     /// The record at `old` was superseded by one in segment `by`, which is its only witness for now.
-    fn owe(&mut self, id: ShardId, old: Place, by: u64) {
+    fn owe(&mut self, id: ShardId, old: Location, by: u64) {
         if !self.segments.contains_key(&old.sequence()) {
             return;
         }
@@ -261,9 +210,9 @@ impl Table {
     /// Applies one tombstone that lies in segment `from`; true if the shard was there.
     pub(crate) fn delete(&mut self, id: ShardId, sequence: u64, offset: u64, from: u64) -> bool {
         // Beyond the bounds of places there is no record that it could be against.
-        let Some(place) = Place::new(sequence, offset, 0) else { return false };
+        let Some(location) = Location::new(sequence, offset, 0) else { return false };
         if let Some(segment) = self.segments.get_mut(&from) {
-            segment.note(Change::Deleted(id, place));
+            segment.note(Change::Deleted(id, location));
         }
         if from != sequence
             && self.segments.contains_key(&sequence)
@@ -277,9 +226,9 @@ impl Table {
             self.release(paid.by, sequence);
         }
         match self.find(id) {
-            Some(place) if place.sequence() == sequence && place.offset() == offset => {
+            Some(location) if location.sequence() == sequence && location.offset() == offset => {
                 self.index.remove(&Key::from(id));
-                self.forget(place);
+                self.forget(location);
                 true
             }
             _ => false,
@@ -349,13 +298,13 @@ impl Table {
         sequence: u64,
         after: Option<ShardId>,
         limit: usize,
-    ) -> (Vec<(ShardId, Place)>, Option<ShardId>) {
+    ) -> (Vec<(ShardId, Location)>, Option<ShardId>) {
         use std::ops::Bound::{Excluded, Unbounded};
         let from = after.map_or(Unbounded, |id| Excluded(Key::from(id)));
         let (mut found, mut seen, mut last) = (Vec::new(), 0, None);
-        for (key, place) in self.index.range((from, Unbounded)).take(limit) {
-            if place.sequence() == sequence {
-                found.push(((*key).into(), *place));
+        for (key, location) in self.index.range((from, Unbounded)).take(limit) {
+            if location.sequence() == sequence {
+                found.push(((*key).into(), *location));
             }
             (seen, last) = (seen + 1, Some(*key));
         }
@@ -364,8 +313,8 @@ impl Table {
 
     /// Takes out a dead segment; tombstones that aimed at it have done their work.
     pub(crate) fn take_segment(&mut self, sequence: u64) -> Option<Segment> {
-        while let Some((&place, _)) = self.owed.range((sequence, 0)..=(sequence, u64::MAX)).next() {
-            self.owed.remove(&place);
+        while let Some((&location, _)) = self.owed.range((sequence, 0)..=(sequence, u64::MAX)).next() {
+            self.owed.remove(&location);
         }
         for segment in self.segments.values_mut() {
             segment.targets.remove(&sequence);

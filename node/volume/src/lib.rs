@@ -1,60 +1,90 @@
-//! The shard store of one volume: append-only segment files, group commit, recovery after any crash.
+//! The shard store of one volume: append-only segment files, group commit and crash recovery.
 //!
 //! **Invariants.**
-//! - A [`pacsvault_model::shard::DurableShard`] leaves this crate only after a sync that covers the shard's bytes, its record
-//!   and the name of the file they lie in has returned without error.
-//! - After every crash, each shard so acknowledged and not deleted is found byte for byte; any other shard is found whole
-//!   or not at all; a shard whose deletion was acknowledged stays deleted.
-//! - Bytes are returned only after their chunk checksums have matched: damage reads as [`Error::Corrupt`], never as data.
-//! - After an error of the medium in a write, and after any error of a sync, nothing is written any more ([`Error::Poisoned`])
-//!   until the volume is opened again; reads go on. What the process or the machine is short of refuses this write alone
-//!   ([`Error::Lacking`]); `blame` tells the one from the other.
-//! - No record is deleted without the log index that authorises it, and none comes back: not from a reused file, not from
-//!   the torn tail of an earlier life.
+//! - This crate returns a [`pacsvault_model::shard::DurableShard`] only after a successful sync has covered the shard's
+//!   data, its record header and the directory entry of its segment file.
+//! - After any crash, every acknowledged shard that was not deleted is recovered byte for byte. Any other shard is
+//!   recovered either completely or not at all. A shard whose deletion was acknowledged stays deleted.
+//! - Data is returned only after its chunk checksums have been verified. Corruption is reported as [`Error::Corrupt`].
+//! - After a media error in a write, or any error in a data sync, the volume rejects all writes ([`Error::Poisoned`])
+//!   until it is reopened, but it still serves reads. A resource shortage in the process or the host fails only the
+//!   affected write ([`Error::Lacking`]).
+//! - No shard is deleted without the log index that authorizes the deletion. A deleted record never reappears, either
+//!   from a reused file or from the torn tail of an earlier run.
 //!
-//! The index is kept in memory and is made anew at every open: what counts on the disk is the log and nothing but the log.
-//! Checkpoints tell what older records did, so that these need not be read; they may be missing.
+//! The index is kept in memory and is rebuilt whenever the volume is opened. The segments are the only authoritative
+//! state on disk. Checkpoints summarize older records to shorten recovery, and they may be missing.
 //!
-//! Damage costs what it hits: a shard whose bytes rot reads as [`Error::Corrupt`], one whose record header rots is missing from
-//! the index, a deletion whose record rots is undone. The first is found by scrubbing, the others by reconciling the inventory
-//! with the catalog; none makes the volume refuse to open.
+//! Corruption affects only the record that it hits. A shard with corrupt data reads as [`Error::Corrupt`], a shard with
+//! a corrupt record header is missing from the index, and a corrupt tombstone no longer deletes its shard. Scrubbing
+//! detects the first case, and reconciling the inventory with the catalog detects the others. None of them prevents the
+//! volume from opening.
 //!
-//! Modules: `blame` (whose fault an error is), [`format`] (bytes), `walk` (following a segment's records), `recover` (open),
-//! `checkpoint` (what need not be read for that), [`store`] (what is held; reading and proving), `index` (what is where, and what
-//! holds a segment back), `writer` (appending), `undo` (of what was refused), `segment` (its files), `mend` (what leads through
-//! them, looked at again), `compact` (getting space back), `note` (small durable files for those who use the volume), `publish`
-//! (files that are there whole or not at all), [`worker`] (the async handle with group commit), [`file_disk`] (a directory as
-//! [`pacsvault_ports::disk::Disk`]), `place` (a directory, whatever its path shows).
+//! **Structure.** [`Volume`] is the asynchronous handle, and [`Store`] is the blocking facade beneath it. The store
+//! consists of the following components, each of which uses only components that are listed after it.
+//!
+//! | Module | Type | Responsibility |
+//! |---|---|---|
+//! | `compaction` | `Compactor` | Moves live records out of segments that are mostly obsolete |
+//! | `checkpointer` | `Checkpointer` | Saves index checkpoints in the background |
+//! | `metadata_repair` | `MetadataRepairer` | Verifies and rewrites segment headers and marks |
+//! | `state_file` | `StateFiles` | Stores small durable files for users of the volume |
+//! | `writer` | `BatchWriter` | Validates operations, then writes, syncs and acknowledges them in batches |
+//! | `recycler` | `SegmentRecycler` | Frees obsolete segments and maintains the pool of spare files |
+//! | `segment_log` | `SegmentLog` | Owns the active segment, the writer lock and the sync lock |
+//! | `spare` | `SpareAllocator` | Creates the files that become segments |
+//! | `reader` | `ShardReader` | Reads and verifies shards |
+//! | `index` | `Index` | Maps shards to records, and tracks why each segment is still needed |
+//! | `capacity` | `Capacity` | Tracks free space and the reserves |
+//! | `health` | `Health` | Decides whether the volume accepts writes after an I/O error |
+//!
+//! The `recovery` module rebuilds the index when a volume is opened, [`mod@format`] defines the on-disk format, and
+//! [`file_disk`] implements [`pacsvault_ports::disk::Disk`] for a directory.
 
-mod blame;
+mod atomic_file;
+mod capacity;
 mod checkpoint;
-mod compact;
+mod checkpointer;
+mod compaction;
 mod crash;
+mod directory;
 mod error;
 pub mod file_disk;
 pub mod format;
+mod health;
+mod identity;
 mod index;
-mod mend;
-mod note;
-mod place;
-mod publish;
-mod recover;
-mod segment;
-pub mod store;
+mod io_error;
+mod location;
+mod metadata_repair;
+mod operation;
+mod options;
+mod reader;
+mod record_cursor;
+mod recovery;
+mod recycler;
+mod segment_log;
+mod segment_metadata;
+mod spare;
+mod state_file;
+mod store;
 #[cfg(test)]
 mod tests;
-mod undo;
-mod walk;
 pub mod worker;
 mod writer;
+mod zero_fill;
 
-pub use blame::{Blame, Lack};
-pub use compact::Compacted;
+pub use compaction::Compacted;
+pub use directory::Place;
 pub use error::Error;
 pub use file_disk::FileDisk;
 pub use format::Identity;
-pub use note::NOTE_BYTES_MAX;
-pub use place::Place;
-pub use recover::Recovery;
-pub use store::{Done, Op, Options, Owner, Purpose, Store, Verified};
+pub use identity::Owner;
+pub use io_error::{Blame, Lack};
+pub use operation::{Done, Op, Purpose};
+pub use options::Options;
+pub use reader::Verified;
+pub use recovery::Recovery;
+pub use state_file::NOTE_BYTES_MAX;
+pub use store::Store;
 pub use worker::Volume;

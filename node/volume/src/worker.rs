@@ -27,9 +27,11 @@ use pacsvault_ports::{
 use tokio::sync::Semaphore;
 
 use crate::{
-    compact::Compacted,
+    compaction::Compacted,
     error::Error,
-    store::{Done, Op, Purpose, Store, Verified},
+    operation::{Done, Op, Purpose},
+    reader::Verified,
+    store::Store,
     writer::BATCH_BYTES_MAX,
 };
 

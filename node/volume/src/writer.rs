@@ -1,33 +1,39 @@
-//! Appending: batches, syncs, segments and their reuse.
+//! The write path: validates operations, groups their records into batches, and writes, syncs and acknowledges them.
 //!
 //! **Invariants.**
-//! - A batch lies in one segment whose name was durable before; it is answered after its own sync, and batches are synced
-//!   and answered in the order in which they were written.
-//! - A batch is written when the one before is synced.
-//! - What could not be written is answered with an error; what was answered with success is in the table.
-//! - A batch that was refused, though the medium is sound, leaves the writer as it was but for the batch's number, and the next one
-//!   takes its place once what it left there is undone (see `undo`).
+//! - A batch is stored in one segment, whose name is already durable. It is acknowledged after its own sync. Batches
+//!   are synced and acknowledged in the order in which they were written.
+//! - A batch is written only after the previous batch has been synced.
+//! - An operation that could not be written returns an error. An operation that succeeded is reflected in the index.
+//! - A batch that fails without a media error leaves the writer state unchanged, except for the batch number. The next
+//!   batch is written at the same offset after the failed one has been rolled back (see `segment_log`).
 
 use std::{
     collections::VecDeque,
-    sync::{Arc, MutexGuard, atomic::Ordering},
+    sync::{Arc, MutexGuard},
 };
 
 use bytes::Bytes;
 use pacsvault_model::{
     checksum::{chunk_crcs, verify_chunks},
-    ids::{Digest, LogIndex},
-    shard::{DurableShard, ShardHeader, ShardId},
+    ids::{Digest, LogIndex, VolumeId},
+    shard::{ShardHeader, ShardId},
 };
 use pacsvault_ports::disk::DiskFile;
 
 use crate::{
+    capacity::Capacity,
     crash,
     error::Error,
-    format::{Body, Record, SECTOR_BYTES, Tombstone, align, check_shard, encode_voids, header_bytes},
-    index::Place,
-    mend::Guide,
-    store::{Done, Op, Purpose, Store, to_usize},
+    format::{Body, Record, SECTOR_BYTES, Tombstone, align, check_shard, encode_voids, to_usize},
+    health::Health,
+    index::Index,
+    location::Location,
+    operation::{Done, Op, Purpose},
+    reader::ShardReader,
+    recycler::SegmentRecycler,
+    segment_log::{LogIdentity, SegmentLog, WriterState},
+    segment_metadata::MetadataCopy,
 };
 
 /// Most bytes in one batch, unless one record alone is larger: at 500 MB/s a sync of some 30 ms.
@@ -36,48 +42,6 @@ pub(crate) const BATCH_BYTES_MAX: u64 = 16 << 20;
 pub(crate) const TOMBSTONES_MAX: usize = 1024;
 /// Zeros that pad batches.
 static ZEROS: [u8; 4096] = [0; 4096];
-
-/// The segment that is appended to.
-pub(crate) struct Active {
-    pub(crate) sequence: u64,
-    pub(crate) file: Arc<dyn DiskFile>,
-    pub(crate) offset: u64,
-    pub(crate) len: u64,
-    /// Its name is durable. No record is written before.
-    pub(crate) named: bool,
-    /// As far as a refused batch may have left something, from `offset` on. Nothing is left when this is not beyond it.
-    pub(crate) soiled: u64,
-}
-
-/// A file that may become a segment.
-pub(crate) struct Spare {
-    pub(crate) name: String,
-    pub(crate) file: Arc<dyn DiskFile>,
-    pub(crate) len: u64,
-}
-
-/// What the first batch of this life must say before anything else.
-pub(crate) struct MarkDue {
-    /// The life before, in whose name the mark is made.
-    pub(crate) previous_life: u64,
-    /// Newest batch that recovery proved durable.
-    pub(crate) proven_batch: u64,
-    /// Records of torn batches: (segment, offset).
-    pub(crate) voids: Vec<(u64, u64)>,
-}
-
-/// What only the writer knows.
-pub(crate) struct Writer {
-    pub(crate) active: Option<Active>,
-    /// Next sequence and spare number.
-    pub(crate) next_number: u64,
-    /// Newest batch number used.
-    pub(crate) batch: u64,
-    pub(crate) mark: Option<MarkDue>,
-    pub(crate) spares: Vec<Spare>,
-    /// A spare is being made in the background.
-    pub(crate) preparing: bool,
-}
 
 /// An op that passed all checks that need no lock, or a piece of compaction.
 pub(crate) enum Work {
@@ -94,14 +58,14 @@ pub(crate) enum Work {
     Copy {
         header: ShardHeader,
         data: Bytes,
-        from: Place,
+        from: Location,
     },
     /// Tombstones against superseded records.
-    Pay {
+    TombstoneSuperseded {
         list: Vec<Tombstone>,
     },
     /// The tombstones of segment `from` again, as `authority` allowed them.
-    Restate {
+    CopyTombstones {
         list: Vec<Tombstone>,
         authority: LogIndex,
         from: u64,
@@ -116,13 +80,13 @@ struct Planned {
     effect: Effect,
 }
 
-pub(crate) enum Effect {
+enum Effect {
     Store(ShardId, Digest),
     Move(ShardId, Digest),
     Delete(Vec<Tombstone>),
-    Pay(Vec<Tombstone>),
+    TombstoneSuperseded(Vec<Tombstone>),
     /// Tombstones that were in this segment.
-    Restate(Vec<Tombstone>, u64),
+    CopyTombstones(Vec<Tombstone>, u64),
     Mark,
 }
 
@@ -131,47 +95,40 @@ type Answers = Vec<Option<Result<Done, Error>>>;
 /// A write of a shard that is being written already by an earlier batch or op: (answer, id, digest).
 type Followers = Vec<(usize, ShardId, Digest)>;
 
-impl Store {
-    /// Writes shards durably; answers in order. See [`Store::commit`].
-    pub fn append(&self, shards: &[(ShardHeader, Bytes)]) -> Vec<Result<DurableShard, Error>> {
-        let put = |(header, data): &(ShardHeader, Bytes)| Op::Put {
-            header: header.clone(),
-            data: data.clone(),
-            purpose: Purpose::Client,
-        };
-        let stored = |answer: Result<Done, Error>| {
-            answer.map(|done| match done {
-                Done::Stored(durable) => durable,
-                Done::Deleted(_) => unreachable!("a put is answered as a put"),
-            })
-        };
-        self.commit(shards.iter().map(put).collect()).into_iter().map(stored).collect()
+/// The write path of a volume.
+pub(crate) struct BatchWriter {
+    volume: VolumeId,
+    life: u64,
+    health: Arc<Health>,
+    index: Arc<Index>,
+    capacity: Arc<Capacity>,
+    reader: Arc<ShardReader>,
+    log: Arc<SegmentLog>,
+    recycler: Arc<SegmentRecycler>,
+}
+
+impl BatchWriter {
+    pub(crate) fn new(
+        identity: LogIdentity,
+        health: Arc<Health>,
+        index: Arc<Index>,
+        capacity: Arc<Capacity>,
+        reader: Arc<ShardReader>,
+        log: Arc<SegmentLog>,
+        recycler: Arc<SegmentRecycler>,
+    ) -> Self {
+        Self { volume: identity.volume, life: identity.life, health, index, capacity, reader, log, recycler }
     }
 
-    /// Deletes shards durably; says how many were held. Ids not held are skipped, so repeating is safe.
-    /// # Errors
-    /// As for [`Store::commit`].
-    pub fn delete(&self, ids: &[ShardId], authority: LogIndex) -> Result<u64, Error> {
-        match self.commit(vec![Op::Delete { ids: ids.to_vec(), authority }]).pop() {
-            Some(Ok(Done::Deleted(count))) => Ok(count),
-            Some(Err(error)) => Err(error),
-            Some(Ok(Done::Stored(_))) | None => unreachable!("a deletion is answered as a deletion"),
-        }
-    }
-
-    /// Does all `ops` with as few syncs as possible; one answer per op, in order.
-    ///
-    /// A shard that is held already with the same digest is answered at once. Errors per op: [`Error::Malformed`],
-    /// [`Error::Conflict`], [`Error::Full`], [`Error::Lacking`]; [`Error::Write`] and [`Error::Poisoned`] for all whose fate is
-    /// unknown.
-    pub fn commit(&self, ops: Vec<Op>) -> Vec<Result<Done, Error>> {
+    /// Executes `ops` with as few syncs as possible, and returns one result for each, in order.
+    pub(crate) fn commit(&self, ops: Vec<Op>) -> Vec<Result<Done, Error>> {
         let mut answers: Answers = ops.iter().map(|_| None).collect();
         let mut work = VecDeque::new();
         for (answer, op) in ops.into_iter().enumerate() {
             match self.admit(op) {
                 Ok(Ok(ready)) => work.push_back((answer, ready)),
                 // A refused deletion of this very shard may be on the disk.
-                Ok(Err(done)) => answers[answer] = Some(self.lock_settled_writer().map(|_| done)),
+                Ok(Err(done)) => answers[answer] = Some(self.log.lock_clean_writer().map(|_| done)),
                 Err(error) => answers[answer] = Some(Err(error)),
             }
         }
@@ -179,20 +136,48 @@ impl Store {
         let replaced: Vec<Tombstone> = work.iter().filter_map(|(_, work)| self.held_by(work)).collect();
         let answers = self.write(work, answers);
         // The answers are decided; if the disk fails here, the next write hears of it.
-        if let Err(error) = self.pay_for(replaced) {
-            tracing::warn!(volume = %self.volume(), %error, "cannot write tombstones for corrupt records yet");
+        if let Err(error) = self.tombstone_superseded(replaced) {
+            tracing::warn!(volume = %self.volume, %error, "cannot write tombstones for corrupt records yet");
         }
-        if deletes && let Err(error) = self.reclaim() {
-            tracing::warn!(volume = %self.volume(), %error, "cannot reclaim segments");
+        if deletes && let Err(error) = self.recycler.reclaim() {
+            tracing::warn!(volume = %self.volume, %error, "cannot reclaim segments");
         }
         answers
+    }
+
+    /// Writes records on behalf of the volume itself, and returns one result for each item, in order.
+    pub(crate) fn write_internal(&self, work: Vec<Work>) -> Vec<Result<Done, Error>> {
+        let answers = work.iter().map(|_| None).collect();
+        self.write(work.into_iter().enumerate().collect(), answers)
+    }
+
+    /// Writes tombstones for all superseded records that do not have one yet.
+    pub(crate) fn tombstone_all_superseded(&self) -> Result<(), Error> {
+        loop {
+            let list = self.index.read().owed(TOMBSTONES_MAX);
+            if list.is_empty() {
+                return Ok(());
+            }
+            for answer in self.write_internal(vec![Work::TombstoneSuperseded { list }]) {
+                answer?;
+            }
+        }
+    }
+
+    /// Writes the tombstones in `list` whose records have been superseded and do not have one yet.
+    fn tombstone_superseded(&self, mut list: Vec<Tombstone>) -> Result<(), Error> {
+        let table = self.index.read();
+        list.retain(|tombstone| table.owes(tombstone.sequence, tombstone.offset));
+        drop(table);
+        let parts = list.chunks(TOMBSTONES_MAX).map(|part| Work::TombstoneSuperseded { list: part.to_vec() }).collect();
+        self.write_internal(parts).into_iter().find_map(Result::err).map_or(Ok(()), Err)
     }
 
     /// The record that a put is to take the place of.
     fn held_by(&self, work: &Work) -> Option<Tombstone> {
         let Work::Put { header, .. } = work else { return None };
-        let place = self.read_table().find(header.id)?;
-        Some(Tombstone { id: header.id, sequence: place.sequence(), offset: place.offset() })
+        let location = self.index.read().find(header.id)?;
+        Some(Tombstone { id: header.id, sequence: location.sequence(), offset: location.offset() })
     }
 
     /// Does `work` and fills in the answers that are still open.
@@ -206,19 +191,13 @@ impl Store {
             }
             self.answer_followers(followers, &mut answers);
         }
-        let open = || Err(self.check_poison().err().unwrap_or(Error::Closed { volume: self.volume() }));
+        let open = || Err(self.health.check_poison().err().unwrap_or(Error::Closed { volume: self.volume }));
         answers.into_iter().map(|answer| answer.unwrap_or_else(open)).collect()
-    }
-
-    /// Does pieces of compaction; one answer each, in order.
-    pub(crate) fn write_own(&self, work: Vec<Work>) -> Vec<Result<Done, Error>> {
-        let answers = work.iter().map(|_| None).collect();
-        self.write(work.into_iter().enumerate().collect(), answers)
     }
 
     /// Checks an op; `Ok(Err)` when nothing is left to do.
     fn admit(&self, op: Op) -> Result<Result<Work, Done>, Error> {
-        self.check_poison()?;
+        self.health.check_poison()?;
         match op {
             Op::Delete { ids, authority } => Ok(Ok(Work::Delete { ids, authority })),
             Op::Put { header, data, purpose } => {
@@ -229,8 +208,8 @@ impl Store {
                     return Err(malformed("the data length does not match the header"));
                 }
                 verify_chunks(&data, 0, &header.chunk_crcs).map_err(|_| malformed("checksum mismatch in a chunk"))?;
-                if self.contains(shard)
-                    && let Some(durable) = self.already_stored(shard, header.digest)?
+                if self.reader.contains(shard)
+                    && let Some(durable) = self.reader.already_stored(shard, header.digest)?
                 {
                     return Ok(Err(Done::Stored(durable)));
                 }
@@ -245,19 +224,19 @@ impl Store {
         answers: &mut Answers,
         followers: &mut Followers,
     ) -> Result<(), Error> {
-        let mut writer = self.lock_settled_writer()?;
+        let mut writer = self.log.lock_clean_writer()?;
         if work.iter().any(|(_, work)| self.depends(work)) {
             // Whoever wrote before took this lock before leaving the writer: once we have had both, the table tells all.
-            drop(self.lock_sync()?);
+            drop(self.log.lock_sync()?);
         }
-        let mut room = self.measure_room(&writer)?;
+        let mut room = self.log.measure_free_space(&writer)?;
         let mut ready = VecDeque::new();
         while let Some((answer, next)) = work.pop_front() {
             self.plan(answer, next, &mut room, &mut ready, answers, followers);
         }
-        self.room_bytes.store(room, Ordering::Relaxed);
+        self.capacity.set_free_bytes(room);
         while !ready.is_empty() {
-            match self.make_room(&mut writer, &ready[0]) {
+            match self.log.reserve(&mut writer, ready[0].record.span_bytes) {
                 Ok(()) => {}
                 Err(error @ Error::Full { .. }) => {
                     self.refuse(ready.pop_front(), &error, answers);
@@ -277,11 +256,11 @@ impl Store {
             }
             // An op may have several records; if one of those still to come fails, so does the op.
             let open: Vec<usize> = ready.iter().map(|planned| planned.answer).collect();
-            let batch = take_batch(&mut writer, &mut ready, self);
-            let file = writer.active.as_ref().expect("make_room leaves a segment").file.clone();
+            let batch = take_batch(&mut writer, &mut ready, self.volume, self.life);
+            let file = writer.active.as_ref().expect("reserve leaves a segment").file.clone();
             let finished = self
                 .write_batch(&mut writer, batch)
-                .and_then(|batch| self.finish_batch(self.lock_sync()?, &*file, writer.batch, batch, answers));
+                .and_then(|batch| self.finish_batch(self.log.lock_sync()?, &*file, writer.batch, batch, answers));
             if let Err(error) = finished {
                 fail(open.into_iter(), &error, answers);
                 ready.drain(..).for_each(|planned| self.end(&planned));
@@ -297,10 +276,10 @@ impl Store {
         match work {
             Work::Copy { .. } => true,
             Work::Delete { ids, .. } => {
-                let table = self.read_table();
+                let table = self.index.read();
                 ids.iter().any(|id| table.is_in_flight(*id))
             }
-            Work::Put { .. } | Work::Pay { .. } | Work::Restate { .. } => false,
+            Work::Put { .. } | Work::TombstoneSuperseded { .. } | Work::CopyTombstones { .. } => false,
         }
     }
 
@@ -313,7 +292,7 @@ impl Store {
     /// What was planned is in flight no more.
     fn end(&self, planned: &Planned) {
         if let Effect::Store(id, _) | Effect::Move(id, _) = planned.effect {
-            self.write_table().end(id);
+            self.index.write().end(id);
         }
     }
 
@@ -331,17 +310,16 @@ impl Store {
             Work::Put { header, data, purpose } => {
                 let (id, digest) = (header.id, header.digest);
                 let crcs = header.chunk_crcs.clone();
-                let record = Record::new(self.volume(), Body::Shard(header), data.len() as u64, crcs);
-                let reserve_bytes = self.reserve_bytes(purpose);
+                let record = Record::new(self.volume, Body::Shard(header), data.len() as u64, crcs);
+                let reserve_bytes = self.capacity.reserve_bytes(purpose);
                 if room.saturating_sub(align(record.span_bytes, SECTOR_BYTES)) < reserve_bytes {
                     if purpose == Purpose::Client {
-                        self.refused_bytes.store(*room, Ordering::Relaxed);
+                        self.capacity.record_client_rejection(*room);
                     }
-                    answers[answer] =
-                        Some(Err(Error::Full { volume: self.volume(), room_bytes: *room, reserve_bytes }));
+                    answers[answer] = Some(Err(Error::Full { volume: self.volume, room_bytes: *room, reserve_bytes }));
                     return;
                 }
-                let mut table = self.write_table();
+                let mut table = self.index.write();
                 if table.is_in_flight(id) {
                     followers.push((answer, id, digest));
                     return;
@@ -349,21 +327,21 @@ impl Store {
                 if table.find(id).is_some() {
                     drop(table);
                     // It became durable since `admit` looked, or what is held is damaged: then the new record supersedes it.
-                    if !matches!(self.already_stored(id, digest), Ok(None)) {
+                    if !matches!(self.reader.already_stored(id, digest), Ok(None)) {
                         followers.push((answer, id, digest));
                         return;
                     }
-                    table = self.write_table();
+                    table = self.index.write();
                 }
                 table.begin(id);
                 *room = room.saturating_sub(record.span_bytes);
                 ready.push_back(Planned { answer, record, payload: data, effect: Effect::Store(id, digest) });
             }
             Work::Delete { ids, authority } => {
-                let table = self.read_table();
+                let table = self.index.read();
                 let held = ids.iter().filter_map(|id| {
-                    let place = table.find(*id)?;
-                    Some(Tombstone { id: *id, sequence: place.sequence(), offset: place.offset() })
+                    let location = table.find(*id)?;
+                    Some(Tombstone { id: *id, sequence: location.sequence(), offset: location.offset() })
                 });
                 let held: Vec<Tombstone> = held.collect();
                 drop(table);
@@ -379,11 +357,11 @@ impl Store {
                 Ok(None) => answers[answer] = Some(Ok(Done::Deleted(0))),
                 Err(error) => answers[answer] = Some(Err(error)),
             },
-            Work::Pay { list } => {
-                ready.push_back(self.plan_tombstones(answer, Effect::Pay(list), LogIndex(0), room));
+            Work::TombstoneSuperseded { list } => {
+                ready.push_back(self.plan_tombstones(answer, Effect::TombstoneSuperseded(list), LogIndex(0), room));
             }
-            Work::Restate { list, authority, from } => {
-                ready.push_back(self.plan_tombstones(answer, Effect::Restate(list, from), authority, room));
+            Work::CopyTombstones { list, authority, from } => {
+                ready.push_back(self.plan_tombstones(answer, Effect::CopyTombstones(list, from), authority, room));
             }
         }
     }
@@ -394,19 +372,19 @@ impl Store {
         answer: usize,
         header: ShardHeader,
         data: Bytes,
-        from: Place,
+        from: Location,
         room: &mut u64,
     ) -> Result<Option<Planned>, Error> {
         let (id, digest) = (header.id, header.digest);
         let crcs = header.chunk_crcs.clone();
-        let record = Record::new(self.volume(), Body::Shard(header), data.len() as u64, crcs);
-        let mut table = self.write_table();
+        let record = Record::new(self.volume, Body::Shard(header), data.len() as u64, crcs);
+        let mut table = self.index.write();
         if table.is_in_flight(id) || table.find(id) != Some(from) {
             return Ok(None);
         }
-        let reserve_bytes = self.compaction_reserve_bytes();
+        let reserve_bytes = self.capacity.compaction_reserve_bytes();
         if room.saturating_sub(align(record.span_bytes, SECTOR_BYTES)) < reserve_bytes {
-            return Err(Error::Full { volume: self.volume(), room_bytes: *room, reserve_bytes });
+            return Err(Error::Full { volume: self.volume, room_bytes: *room, reserve_bytes });
         }
         table.begin(id);
         *room = room.saturating_sub(record.span_bytes);
@@ -416,12 +394,12 @@ impl Store {
     fn plan_tombstones(&self, answer: usize, effect: Effect, authority: LogIndex, room: &mut u64) -> Planned {
         let mut payload = Vec::new();
         let list: &[Tombstone] = match &effect {
-            Effect::Delete(list) | Effect::Pay(list) | Effect::Restate(list, _) => list,
+            Effect::Delete(list) | Effect::TombstoneSuperseded(list) | Effect::CopyTombstones(list, _) => list,
             Effect::Store(..) | Effect::Move(..) | Effect::Mark => &[],
         };
         list.iter().for_each(|tombstone| tombstone.encode(&mut payload));
         let crcs = chunk_crcs(&payload);
-        let record = Record::new(self.volume(), Body::Tombstones { authority }, payload.len() as u64, crcs);
+        let record = Record::new(self.volume, Body::Tombstones { authority }, payload.len() as u64, crcs);
         *room = room.saturating_sub(record.span_bytes);
         Planned { answer, record, payload: payload.into(), effect }
     }
@@ -431,14 +409,14 @@ impl Store {
             return;
         }
         // Whoever writes the shard took the sync lock before leaving the writer: once we have had both, it is decided.
-        let decided = self.lock_settled_writer().map(drop).and_then(|()| self.lock_sync().map(drop));
+        let decided = self.log.lock_clean_writer().map(drop).and_then(|()| self.log.lock_sync().map(drop));
         for (answer, id, digest) in followers {
             let outcome = match &decided {
                 Err(error) => Err(error.clone()),
-                Ok(()) => match self.already_stored(id, digest) {
+                Ok(()) => match self.reader.already_stored(id, digest) {
                     Ok(Some(durable)) => Ok(Done::Stored(durable)),
                     // Whoever wrote it was refused.
-                    Ok(None) => Err(Error::Busy { volume: self.volume(), waiting: 1 }),
+                    Ok(None) => Err(Error::Busy { volume: self.volume, waiting: 1 }),
                     Err(error) => Err(error),
                 },
             };
@@ -447,11 +425,11 @@ impl Store {
     }
 
     /// Stamps a batch and writes it in one go. Not durable yet.
-    fn write_batch(&self, writer: &mut Writer, mut batch: Vec<Planned>) -> Result<Vec<Planned>, Error> {
+    fn write_batch(&self, writer: &mut WriterState, mut batch: Vec<Planned>) -> Result<Vec<Planned>, Error> {
         writer.batch += 1;
         let mark = writer.mark.take();
-        let durable_batch = mark.as_ref().map_or(self.durable_batch.load(Ordering::Acquire), |mark| mark.proven_batch);
-        let active = writer.active.as_mut().expect("make_room leaves a segment");
+        let durable_batch = mark.as_ref().map_or(self.log.durable_batch(), |mark| mark.proven_batch);
+        let active = writer.active.as_mut().expect("reserve leaves a segment");
         let start = active.offset;
         let mut parts: Vec<Bytes> = Vec::with_capacity(3 * batch.len());
         let last = batch.len() - 1;
@@ -466,7 +444,7 @@ impl Store {
             record.stamp.durable_batch = durable_batch;
             record.stamp.life = match (&planned.effect, &mark) {
                 (Effect::Mark, Some(mark)) => mark.previous_life,
-                _ => self.options.life,
+                _ => self.life,
             };
             let header = record.encode();
             let padding = record.span_bytes - header.len() as u64 - record.payload_bytes;
@@ -477,9 +455,11 @@ impl Store {
         }
         let parts: Vec<&[u8]> = parts.iter().map(|part| &part[..]).filter(|part| !part.is_empty()).collect();
         before_write(&batch[last].effect);
-        if let Err(error) = active.file.write_at(start, &parts).map_err(|error| self.refused("write a batch", error)) {
+        if let Err(error) =
+            active.file.write_at(start, &parts).map_err(|error| self.health.record_error("write a batch", error))
+        {
             // Unless the volume is poisoned, the next batch begins where this one did, and says what it had to say.
-            (active.soiled, active.offset, writer.mark) = (active.offset, start, mark);
+            (active.dirty_until, active.offset, writer.mark) = (active.offset, start, mark);
             batch.iter().for_each(|planned| self.end(planned));
             return Err(error);
         }
@@ -498,9 +478,9 @@ impl Store {
         if let Some(last) = batch.last() {
             before_sync(&last.effect);
         }
-        file.sync_data().map_err(|error| self.poison("sync a batch", error))?;
-        self.durable_batch.store(number, Ordering::Release);
-        let mut table = self.write_table();
+        file.sync_data().map_err(|error| self.health.poison("sync a batch", error))?;
+        self.log.set_durable_batch(number);
+        let mut table = self.index.write();
         let last = batch.last().map(|planned| planned.record.stamp);
         if let Some(segment) = last.and_then(|last| table.segments.get_mut(&last.sequence)) {
             segment.last = last;
@@ -510,25 +490,25 @@ impl Store {
             match planned.effect {
                 Effect::Mark => {
                     if let Some(segment) = table.segments.get_mut(&stamp.sequence) {
-                        segment.marks.push(Guide::mark(&planned.record, &planned.payload));
+                        segment.marks.push(MetadataCopy::mark(&planned.record, &planned.payload));
                     }
                 }
                 Effect::Store(id, digest) | Effect::Move(id, digest) => {
-                    let place = Place::new(stamp.sequence, stamp.offset, planned.record.span_bytes)
+                    let location = Location::new(stamp.sequence, stamp.offset, planned.record.span_bytes)
                         .expect("segments and spans stay within the index's bounds");
-                    table.insert(id, place);
+                    table.insert(id, location);
                     table.end(id);
-                    let durable = self.durable(id, digest);
+                    let durable = self.reader.acknowledgment(id, digest);
                     answers[planned.answer] = Some(Ok(Done::Stored(durable)));
                 }
-                Effect::Restate(list, from) => {
+                Effect::CopyTombstones(list, from) => {
                     for Tombstone { id, sequence, offset } in list {
                         table.delete(id, sequence, offset, stamp.sequence);
                         table.release(from, sequence);
                     }
                     answers[planned.answer] = Some(Ok(Done::Deleted(0)));
                 }
-                Effect::Delete(list) | Effect::Pay(list) => {
+                Effect::Delete(list) | Effect::TombstoneSuperseded(list) => {
                     let mut deleted = 0;
                     for Tombstone { id, sequence, offset } in list {
                         deleted += u64::from(table.delete(id, sequence, offset, stamp.sequence));
@@ -545,24 +525,6 @@ impl Store {
         drop(sync);
         Ok(())
     }
-
-    /// Bytes of the mark that must precede a batch, twice.
-    fn mark_bytes(writer: &Writer) -> u64 {
-        writer.mark.as_ref().map_or(0, |mark| {
-            let payload = mark.voids.len() * crate::format::VOID_BYTES;
-            let header = header_bytes(0, payload.div_ceil(pacsvault_model::limits::CHUNK_BYTES), 0);
-            2 * align((header + payload) as u64, SECTOR_BYTES)
-        })
-    }
-
-    /// Leaves a segment active that takes `next`, and room for an end record behind it, and whose name is durable.
-    fn make_room(&self, writer: &mut Writer, next: &Planned) -> Result<(), Error> {
-        let need = Self::mark_bytes(writer) + align(next.record.span_bytes, SECTOR_BYTES) + SECTOR_BYTES;
-        if writer.active.as_ref().is_none_or(|active| active.offset + need > active.len) {
-            self.roll(writer, need)?;
-        }
-        self.keep_name(writer)
-    }
 }
 
 /// Passes the crash point of a batch that is about to be written. Batches hold ops of callers, or one kind of compaction's.
@@ -577,10 +539,10 @@ fn before_write(effect: &Effect) {
         Effect::Move(..) => crash::point("volume.compact.1"),
         // CRASH(volume.compact.3): the copies are durable and supersede their originals by their place in the log. A tombstone
         // that is void is owed again after the next open.
-        Effect::Pay(_) => crash::point("volume.compact.3"),
+        Effect::TombstoneSuperseded(_) => crash::point("volume.compact.3"),
         // CRASH(volume.compact.5): tombstones may be there twice; they say the same. The first ones hold until the second ones
         // are durable, for their segment is held back.
-        Effect::Restate(..) => crash::point("volume.compact.5"),
+        Effect::CopyTombstones(..) => crash::point("volume.compact.5"),
     }
 }
 
@@ -593,9 +555,9 @@ fn before_sync(effect: &Effect) {
         // returned: in one batch with its copy it could survive and the copy be void, and the shard would be lost.
         Effect::Move(..) => crash::point("volume.compact.2"),
         // CRASH(volume.compact.4): whole or void, as volume.compact.3.
-        Effect::Pay(_) => crash::point("volume.compact.4"),
+        Effect::TombstoneSuperseded(_) => crash::point("volume.compact.4"),
         // CRASH(volume.compact.6): whole or void, as volume.compact.5. Their old segment is free only after this sync.
-        Effect::Restate(..) => crash::point("volume.compact.6"),
+        Effect::CopyTombstones(..) => crash::point("volume.compact.6"),
     }
 }
 
@@ -606,15 +568,15 @@ fn fail(which: impl Iterator<Item = usize>, error: &Error, answers: &mut Answers
 }
 
 /// Takes from `ready` what fits the active segment and one batch, a due mark first.
-fn take_batch(writer: &mut Writer, ready: &mut VecDeque<Planned>, store: &Store) -> Vec<Planned> {
-    let active = writer.active.as_ref().expect("make_room leaves a segment");
+fn take_batch(writer: &mut WriterState, ready: &mut VecDeque<Planned>, volume: VolumeId, life: u64) -> Vec<Planned> {
+    let active = writer.active.as_ref().expect("reserve leaves a segment");
     let room = active.len - active.offset - SECTOR_BYTES;
-    let mut bytes = Store::mark_bytes(writer);
+    let mut bytes = writer.mark_bytes();
     let mut batch = Vec::new();
     if let Some(mark) = &writer.mark {
         let payload = Bytes::from(encode_voids(&mark.voids));
-        let body = Body::Mark { next_life: store.options.life };
-        let mut record = Record::new(store.volume(), body, payload.len() as u64, chunk_crcs(&payload));
+        let body = Body::Mark { next_life: life };
+        let mut record = Record::new(volume, body, payload.len() as u64, chunk_crcs(&payload));
         record.span_bytes = align(record.span_bytes, SECTOR_BYTES);
         for _ in 0..2 {
             let (record, payload) = (record.clone(), payload.clone());

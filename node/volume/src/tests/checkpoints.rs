@@ -27,13 +27,13 @@ fn content(disk: &SimDisk, name: &str) -> Vec<u8> {
 
 /// All that a volume knows after opening, in the order of the log.
 fn known(store: &Store) -> Vec<String> {
-    let table = store.read_table();
+    let table = store.index().read();
     let places = store.list(None, usize::MAX).into_iter().map(|id| format!("{id} {:?}", table.find(id)));
     let segments = table.segments.iter().map(|(sequence, segment)| {
         let (live, targets, damaged) = ((segment.live, segment.live_bytes), &segment.targets, segment.damaged);
         format!("{sequence}: {live:?} {targets:?} {damaged} {:?} {:?}", segment.head, segment.marks)
     });
-    let writer = store.writer.lock().unwrap();
+    let writer = store.log().inspect_writer();
     let due = writer.mark.iter().map(|mark| format!("{} {:?}", mark.previous_life, mark.voids));
     places.chain(segments).chain(due).chain([format!("{:?}", table.owed(usize::MAX))]).collect()
 }
@@ -94,7 +94,7 @@ fn opening_by_checkpoints_finds_what_opening_without_them_does() {
                     let some: Vec<u64> = told.stored.keys().copied().step_by(gap).take(6).collect();
                     told.delete(&store, &some)
                 }
-                8 => store.save_checkpoints_after(1 + random.below(100_000)),
+                8 => store.checkpointer().save(1 + random.below(100_000)),
                 9 => store.compact_step(1).map(drop),
                 _ => Err(Error::NotFormatted),
             };
@@ -166,7 +166,7 @@ fn savers_that_meet_do_not_harm_the_volume() {
         (2..=8).for_each(|number| put(&other, number, 20_000).unwrap());
         other.save_checkpoints().unwrap();
     }));
-    store.save_checkpoints_after(1).unwrap();
+    store.checkpointer().save(1).unwrap();
     put(&store, 9, 20_000).unwrap();
     assert!(meeting.meanwhile.lock().unwrap().is_none() && !checkpoints(&disk).is_empty());
 }
@@ -185,7 +185,7 @@ fn only_what_is_not_in_a_checkpoint_is_read_and_remembered() {
     assert!(store.wants_checkpoint());
     store.save_checkpoints().unwrap();
     assert!(!store.wants_checkpoint());
-    let table = store.read_table();
+    let table = store.index().read();
     let remembered: Vec<u64> =
         table.segments.iter().filter(|(_, segment)| segment.changes.is_some()).map(|(sequence, _)| *sequence).collect();
     assert_eq!(remembered, [*table.segments.last_key_value().unwrap().0], "of the newest segment alone");
@@ -250,7 +250,7 @@ fn a_checkpoint_of_another_volume_is_ignored() {
 #[test]
 fn a_segment_without_the_last_record_of_its_checkpoint_is_read() {
     let disk = filled();
-    let last = open(&disk, 2).unwrap().0.read_table().find(id(10)).unwrap();
+    let last = open(&disk, 2).unwrap().0.index().read().find(id(10)).unwrap();
     disk.flip(&segment_files(&disk)[1], last.offset() + 70, 1);
     let (store, found) = open(&disk, 3).unwrap();
     assert_eq!((found.shards, found.checkpoints), (19, 3), "as without a checkpoint");
@@ -269,7 +269,7 @@ fn of_the_newest_segment_what_lies_behind_its_checkpoint_is_followed() {
     let mut last = 0;
     for life in 2..6 {
         put(&store, life, 5000).unwrap();
-        store.save_checkpoints_after(1).unwrap();
+        store.checkpointer().save(1).unwrap();
         put(&store, 10 + life, 5000).unwrap();
         store.save_checkpoints().unwrap();
         assert_eq!(checkpoints(&disk).len(), 1);
@@ -322,8 +322,8 @@ fn a_checkpoint_is_not_believed_when_another_record_lies_where_its_last_one_lay(
     let disk = formatted();
     let (store, _) = open(&disk, 1).unwrap();
     (1..=3).for_each(|number| put(&store, number, 5000).unwrap());
-    store.save_checkpoints_after(1).unwrap();
-    let last = store.read_table().find(id(3)).unwrap();
+    store.checkpointer().save(1).unwrap();
+    let last = store.index().read().find(id(3)).unwrap();
     drop(store);
     let name = checkpoints(&disk).remove(0);
     let bytes = content(&disk, &name);

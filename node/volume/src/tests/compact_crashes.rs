@@ -145,7 +145,7 @@ fn a_copy_torn_by_a_crash_never_costs_the_shard() {
         for number in [2, 4, 6, 7, 8, 9, 10, 11, 12] {
             assert_eq!(bytes_of(&store, number).unwrap(), shard(number, 20_000).1, "seed {seed}");
         }
-        both += u64::from(!store.read_table().owed(9).is_empty());
+        both += u64::from(!store.index().read().owed(9).is_empty());
         // Deleted now, and gone although both records of it are on the disk.
         store.delete(&[id(2), id(4)], LogIndex(2)).unwrap();
         compact_to_the_end(&store).unwrap();

@@ -204,13 +204,15 @@ fn what_was_acknowledged_survives_a_crash_at_every_call() {
     }
     planted(&mut crossed);
     let sources = [
-        include_str!("../store.rs"),
+        include_str!("../atomic_file.rs"),
+        include_str!("../health.rs"),
+        include_str!("../identity.rs"),
+        include_str!("../metadata_repair.rs"),
+        include_str!("../recovery.rs"),
+        include_str!("../recycler.rs"),
+        include_str!("../segment_log.rs"),
+        include_str!("../spare.rs"),
         include_str!("../writer.rs"),
-        include_str!("../recover.rs"),
-        include_str!("../segment.rs"),
-        include_str!("../publish.rs"),
-        include_str!("../mend.rs"),
-        include_str!("../undo.rs"),
     ];
     let tags = |source: &'static str| source.split("CRASH(").skip(1).map(|rest| rest.split(')').next().unwrap());
     let tags: BTreeSet<&str> = sources.into_iter().flat_map(tags).collect();

@@ -155,7 +155,7 @@ struct Used {
 }
 
 fn used(store: &Store, numbers: &[u64], segment: u64) -> Used {
-    let table = store.read_table();
+    let table = store.index().read();
     let shards = numbers.iter().filter_map(|&number| {
         let place = table.find(id(number)).unwrap();
         (place.sequence() == segment).then(|| (number, place.offset()..place.offset() + place.span_bytes()))

@@ -1,10 +1,11 @@
-//! Following the records of one segment, also past damage; for recovery and for compaction.
+//! Iterates over the records of one segment and skips corrupt ranges. Recovery and compaction use it.
 //!
 //! **Invariants.**
-//! - Yields only records of this volume, segment and offset that the life in force wrote: what a client shaped like a record
-//!   does not know that life, and a record of a former use of the file names another segment.
-//! - Where no valid record begins, the rest is searched for the next one: damage of one header does not hide the records
-//!   behind it. An unreadable sector costs itself.
+//! - The cursor yields only records that name this volume, segment and offset, and that carry the identifier of the run
+//!   that was writing at that point in the log. Client data that imitates a record cannot contain that identifier, and
+//!   a record from an earlier use of the file names another segment.
+//! - If no valid record starts at an offset, the cursor searches for the next one. A corrupt header therefore does not
+//!   hide the records after it, and an unreadable sector affects only its own contents.
 
 use std::{io, sync::Arc};
 
@@ -12,12 +13,11 @@ use pacsvault_model::ids::VolumeId;
 use pacsvault_ports::disk::DiskFile;
 
 use crate::{
-    blame::Blame,
     format::{
         Body, HEADER_BYTES_MAX, RECORD_ALIGN, RECORD_MAGIC, RECORDS_START, Record, SECTOR_BYTES, SegmentHeader, Stamp,
-        align,
+        align, to_usize,
     },
-    store::to_usize,
+    io_error::Blame,
 };
 
 /// Read at once while searching.
@@ -27,8 +27,8 @@ const WINDOW_BYTES: u64 = 1 << 20;
 /// … which it does when at least so many headers lie in it.
 const SPAN_SHORT_BYTES: u64 = WINDOW_BYTES / 32;
 
-/// A walk over a segment.
-pub(crate) struct Walk {
+/// A position in a segment, from which the following records can be read.
+pub(crate) struct RecordCursor {
     volume: VolumeId,
     sequence: u64,
     file: Arc<dyn DiskFile>,
@@ -57,11 +57,11 @@ pub(crate) struct Walk {
     ended: bool,
 }
 
-impl Walk {
+impl RecordCursor {
     /// A walk over a segment file, and the newest batch that was durable when it began. The life that began it is in its
     /// header, the copy, or its first record; without any of them there is no such batch, and nothing to follow.
     pub(crate) fn begin(volume: VolumeId, sequence: u64, file: Arc<dyn DiskFile>, len: u64) -> (Self, Option<u64>) {
-        let mut walk = Self {
+        let mut cursor = Self {
             volume,
             sequence,
             file,
@@ -83,20 +83,20 @@ impl Walk {
         };
         for copy in 0..2 {
             let mut bytes = vec![0; to_usize(SECTOR_BYTES)];
-            if walk.read(copy * SECTOR_BYTES, &mut bytes).is_err() {
+            if cursor.read(copy * SECTOR_BYTES, &mut bytes).is_err() {
                 continue;
             }
             if let Ok(header) = SegmentHeader::decode(&bytes)
                 && header.volume == volume
                 && header.sequence == sequence
             {
-                walk.life = header.life;
-                return (walk, Some(header.durable_batch));
+                cursor.life = header.life;
+                return (cursor, Some(header.durable_batch));
             }
         }
-        let first = walk.record_at(RECORDS_START).ok().flatten();
-        walk.life = first.as_ref().map_or(0, |first| first.stamp.life);
-        (walk, first.map(|_| 0))
+        let first = cursor.record_at(RECORDS_START).ok().flatten();
+        cursor.life = first.as_ref().map_or(0, |first| first.stamp.life);
+        (cursor, first.map(|_| 0))
     }
 
     /// Goes on behind this record, if it is still there.

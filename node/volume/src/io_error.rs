@@ -1,19 +1,20 @@
-//! Whose fault an error of the system is: the one place that tells a failing medium from everything else.
+//! Classifies I/O errors. This is the only module that distinguishes a failing disk from other causes.
 //!
-//! A disk is given up for good when nobody knows any more what it holds. That a process has no file descriptor left says
-//! nothing about its disk, and happens to all disks of a machine at once: taken for their death, it costs what they hold.
+//! A disk is abandoned when its contents can no longer be known. Running out of file descriptors says nothing about a
+//! disk, and it affects all disks of a host at the same time. Treating it as a disk failure would lose all their data.
 //!
-//! **Why it is safe to go on.**
-//! - *Names* (create, rename, remove, list, measure): the kernel refuses for want of room, memory, descriptors or permission
-//!   before it changes anything, and nothing that is half-made holds a record. Where their sync is refused, whoever needs them next
-//!   syncs them: what the kernel has dropped it calls an error of the medium.
-//! - *A write*: a part of it may have reached the file, behind everything that was acknowledged. That is undone before anything else
-//!   is answered (see `undo`).
-//! - *A read* that was refused tells nothing of the bytes: it is no damage. A volume does not open on such reads.
-//! - *A sync of bytes* is never forgiven, whatever it says: the kernel may have dropped what it could not write, and the next sync would
-//!   confirm it nevertheless.
+//! **Why it is safe to continue after an error that is not a media error.**
+//! - *Directory operations* (create, rename, remove, list and measure): when space, memory, descriptors or permission
+//!   are missing, the kernel fails before it changes anything, and no partly created file contains a record. If a
+//!   directory sync fails, the next operation that depends on it repeats it. The kernel reports changes that it has
+//!   dropped as a media error.
+//! - *A write* may have partly reached the file, after all acknowledged data. It is rolled back before anything else is
+//!   acknowledged (see `segment_log`).
+//! - *A read* that fails this way says nothing about the data and is not corruption. Recovery fails on such a read.
+//! - *A data sync* is the exception: every failure is fatal. The kernel may have dropped the pages that it could not
+//!   write, and the next sync would still report success.
 //!
-//! A file system that turned read-only has met an error itself, and counts as the medium.
+//! A file system that has become read-only has encountered an error itself, so this is treated as a media error.
 
 use std::{error::Error, fmt, io};
 

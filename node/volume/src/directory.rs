@@ -1,7 +1,7 @@
-//! A directory that was opened, as opposed to whatever its path shows later.
+//! An open directory, which stays the same directory even if its path later refers to something else.
 //!
-//! **Invariants.** What goes through a [`Place`] reaches the directory that was opened, or nothing: not the empty mount point under
-//! a disk that was unmounted, and not what somebody put in its place.
+//! **Invariant.** An operation through a [`Place`] reaches the directory that was opened, or fails. It never reaches the
+//! empty mount point under an unmounted disk, or another directory that was put at the same path.
 
 use std::{
     fs::File,
@@ -12,7 +12,7 @@ use std::{
 
 use rustix::fs::{Mode, OFlags};
 
-use crate::blame::{Blame, located};
+use crate::io_error::{Blame, located};
 
 /// A directory, held open.
 #[derive(Debug)]

@@ -1,6 +1,6 @@
-//! Files beside the segments that are there whole or not at all: notes and checkpoints.
+//! Atomic replacement of small files, which is used for state files and checkpoints.
 //!
-//! **Invariants.** Under its name a file is the old or the new one after every crash, never a mixture.
+//! **Invariant.** After any crash, the file has either its old or its new contents, and never a mixture.
 
 use std::io;
 
@@ -8,14 +8,16 @@ use pacsvault_ports::disk::Disk;
 
 use crate::crash;
 
-/// What a file is called before it has its name.
+/// The suffix of a file that is still being written.
 pub(crate) const PART_SUFFIX: &str = ".tmp";
 
-/// Puts a file of these bytes in the place of what is called `name`. On `Ok` it survives power loss, and until then what was there
-/// does. One at a time for each name.
+/// Durably replaces the file `name` with `bytes`. The old contents survive a power loss until the new ones do. The
+/// caller must not replace the same file concurrently.
+///
 /// # Errors
-/// Nothing is changed that can be read. A failed sync counts as the fault of the medium, whatever it says (see `blame`).
-pub(crate) fn publish(disk: &dyn Disk, name: &str, bytes: &[u8]) -> io::Result<()> {
+/// A failure leaves a complete file under `name`, if there was one. A failed data sync is always classified as a media
+/// error (see `io_error`).
+pub(crate) fn replace_file(disk: &dyn Disk, name: &str, bytes: &[u8]) -> io::Result<()> {
     let part = format!("{name}{PART_SUFFIX}");
     // CRASH(volume.publish.1): what a refused try left may stay; it is met again here and at the next open.
     crash::point("volume.publish.1");
@@ -35,7 +37,7 @@ pub(crate) fn publish(disk: &dyn Disk, name: &str, bytes: &[u8]) -> io::Result<(
     disk.sync_names()
 }
 
-/// Removes a file, if it is there. Not durable yet.
+/// Removes a file if it exists. The removal is not synced.
 pub(crate) fn remove(disk: &dyn Disk, name: &str) -> io::Result<()> {
     match disk.remove(name) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),

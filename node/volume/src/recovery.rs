@@ -1,48 +1,51 @@
-//! Opening a volume: proving whose it is, and rebuilding what it holds from its segments.
+//! Recovery checks the owner of a volume and rebuilds the index from the segments.
 //!
-//! The segments are one log. A record is *proven* when a later record, segment header or mark says that its batch was
-//! durable: then only its header is read. Records of the newest batches have no such witness: their payload is
-//! read and must match its checksums, else they are *void*: never acknowledged, since a sync had covered them otherwise.
-//! The beginnings of segments are taken from their checkpoints, where these can be believed (see `checkpoint`).
+//! The segments form one log. A record is *proven* if a later record, segment header or mark states that its batch was
+//! durable, and recovery then reads only its header. The records of the newest batches have no such evidence, so their
+//! payloads are read and verified. A record that fails this check is *void*. It cannot have been acknowledged, because
+//! a sync would then have covered it. The beginning of each segment is loaded from its checkpoint, if that is valid.
 //!
 //! **Invariants.**
-//! - Opening writes nothing into segments. The first batch of the new life begins with a mark that names the void records;
-//!   until that is durable, every further open finds the same.
-//! - Behind damage the next record is sought (see `walk`), in the newest segment at least as far as one crash can reach.
-//! - Of two records of one shard the later counts; the earlier is owed a tombstone (see `index`).
-//! - Rot never refuses the volume: only doubt whose it is does, and a disk that cannot be listed or synced. So does a read that is
-//!   refused for want of something that is not the disk's: what it hides was perhaps acknowledged, and would be void for ever.
-//! - What is found is synced before it can be acknowledged again: the process may have died without the power failing.
+//! - Recovery writes nothing to segments. The first batch of the new run begins with a mark that names the void
+//!   records. Until that mark is durable, every further recovery reaches the same result.
+//! - After a corrupt range, recovery searches for the next record (see `record_cursor`). In the newest segment it
+//!   searches at least as far as the writes of one crash can reach.
+//! - If a shard has two records, the later one is valid, and the earlier one needs a tombstone (see `index`).
+//! - Corruption never prevents the volume from opening. Recovery fails only if the owner is in doubt, if the disk cannot
+//!   be listed or synced, or if a read fails because of a resource shortage. Such a read may hide an acknowledged
+//!   record, which would otherwise become void permanently.
+//! - Recovered records are synced before they can be acknowledged again, because the process may have crashed without
+//!   a power loss, leaving them only in the page cache.
 
-use std::{
-    collections::VecDeque,
-    io,
-    sync::{Arc, Mutex, OnceLock, RwLock, atomic::AtomicU64},
-};
+use std::{collections::VecDeque, io, sync::Arc};
 
 use pacsvault_model::ids::VolumeId;
 use pacsvault_ports::disk::{Disk, DiskFile};
 
 use crate::{
+    atomic_file::PART_SUFFIX,
+    capacity::Capacity,
     checkpoint::{Change, Checkpoint, checkpoint_of},
     crash,
     error::Error,
-    format::{
-        Body, IDENTITY_NAME, Identity, Record, SECTOR_BYTES, SegmentHeader, Tombstone, decode_voids, parse_name,
-        segment_name, spare_name,
-    },
-    index::{Place, Segment, Table},
-    mend::Guide,
-    note,
-    publish::PART_SUFFIX,
-    store::{IDENTITY_PART, Options, Owner, POISON_NAME, Store, segment_bytes, to_usize},
-    walk::Walk,
-    writer::{Active, BATCH_BYTES_MAX, MarkDue, Spare, Writer},
+    format::{Body, Identity, Record, SegmentHeader, Tombstone, decode_voids, parse_name, segment_name, spare_name},
+    health::POISON_NAME,
+    identity::{IDENTITY_PART, Owner, read_identity},
+    index::{Segment, Table},
+    location::Location,
+    options::Options,
+    record_cursor::RecordCursor,
+    segment_log::{ActiveSegment, PendingMark, WriterState},
+    segment_metadata::MetadataCopy,
+    spare::Spare,
+    state_file,
+    writer::BATCH_BYTES_MAX,
 };
 
 /// How far behind the last valid record of the newest segment others are sought: two batches may have been in flight,
 /// each at most 16 MiB or one record of as much.
 const SEARCH_BYTES_MAX: u64 = 2 * (BATCH_BYTES_MAX + (17 << 20));
+
 /// What opening found.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
@@ -68,6 +71,17 @@ pub struct Recovery {
     pub damaged_segments: u64,
     /// The volume was poisoned in an earlier life and nobody has cleared the marker.
     pub was_poisoned: bool,
+}
+
+/// The state from which a store continues after recovery.
+pub(crate) struct RecoveredVolume {
+    pub(crate) identity: Identity,
+    pub(crate) capacity: Capacity,
+    pub(crate) table: Table,
+    pub(crate) writer: WriterState,
+    /// The error that prevented recovery from saving a checkpoint, if any.
+    pub(crate) checkpoint_error: Option<io::Error>,
+    pub(crate) report: Recovery,
 }
 
 /// A record that waits for proof or for the end of the log.
@@ -97,11 +111,12 @@ struct Tail {
     offset: u64,
 }
 
-pub(crate) fn open(disk: Arc<dyn Disk>, owner: &Owner, options: Options) -> Result<(Store, Recovery), Error> {
+/// Recovers the volume on `disk`, which must belong to `owner`.
+pub(crate) fn recover(disk: &dyn Disk, owner: &Owner, options: &Options) -> Result<RecoveredVolume, Error> {
     let names = disk.names().map_err(Error::open("list the directory"))?;
-    let identity = read_identity(&*disk, &names, owner)?;
+    let identity = read_identity(disk, &names, owner)?;
     let mut scan = Scan::new(identity.clone(), names.iter().any(|name| name == POISON_NAME));
-    remove_parts(&*disk, &names)?;
+    remove_parts(disk, &names)?;
     // CRASH(volume.open.1): names may come and go that no acknowledged record depends on. From here on what we see stays.
     crash::point("volume.open.1");
     disk.sync_names().map_err(Error::open("sync the volume directory"))?;
@@ -121,37 +136,17 @@ pub(crate) fn open(disk: Arc<dyn Disk>, owner: &Owner, options: Options) -> Resu
     let mut tail = None;
     for &sequence in &sequences {
         let last = sequences.last() == Some(&sequence);
-        let end = scan.segment(&*disk, sequence, last)?;
+        let end = scan.segment(disk, sequence, last)?;
         if last {
             tail = end.map(|end| (sequence, end));
         }
-        scan.save_checkpoints(&*disk);
+        scan.save_checkpoints(disk);
     }
     scan.settle()?;
-    let spares = open_spares(&*disk, &names)?;
+    let spares = open_spares(disk, &names)?;
     let numbers = sequences.iter().copied().chain(names.iter().filter_map(|name| parse_name(name, "spare-")));
     let next_number = numbers.max().map_or(1, |max| max + 1);
     scan.finish(disk, options, tail, spares, next_number)
-}
-
-fn read_identity(disk: &dyn Disk, names: &[String], owner: &Owner) -> Result<Identity, Error> {
-    if !names.iter().any(|name| name == IDENTITY_NAME) {
-        return Err(Error::NotFormatted);
-    }
-    let file = disk.open(IDENTITY_NAME).map_err(Error::open("open the identity file"))?;
-    let mut bytes = vec![0; to_usize(SECTOR_BYTES)];
-    match file.read_at(0, &mut bytes) {
-        Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
-            return Err(Error::IdentityDamaged { reason: "the file is truncated" });
-        }
-        other => other.map_err(Error::open("read the identity file"))?,
-    }
-    let identity = Identity::decode(&bytes).map_err(|reason| Error::IdentityDamaged { reason })?;
-    if identity.cluster != owner.cluster || identity.node != owner.node {
-        let Identity { cluster, node, volume, .. } = identity;
-        return Err(Error::Foreign { volume, node, cluster });
-    }
-    Ok(identity)
 }
 
 /// Removes files that never became spares, checkpoints or the identity, and checkpoints whose segments are gone.
@@ -160,7 +155,7 @@ fn remove_parts(disk: &dyn Disk, names: &[String]) -> Result<(), Error> {
         let is_ours = |whole: &str| parse_name(whole, "spare-").or_else(|| checkpoint_of(whole)).is_some();
         let part = name.strip_suffix(PART_SUFFIX).is_some_and(is_ours);
         let of_none = checkpoint_of(name).is_some_and(|sequence| names.binary_search(&segment_name(sequence)).is_err());
-        if part || of_none || name == IDENTITY_PART || note::is_part(name) {
+        if part || of_none || name == IDENTITY_PART || state_file::is_part(name) {
             // CRASH(volume.open.3): it may be there again at the next open; it is removed again.
             crash::point("volume.open.3");
             disk.remove(name).map_err(Error::open("remove an incomplete file"))?;
@@ -219,17 +214,17 @@ impl Scan {
         let segment = &self.table.segments[&sequence];
         let (file, len) = (segment.file.clone(), segment.len);
         self.report.segments += 1;
-        let (mut walk, durable_batch) = Walk::begin(self.volume(), sequence, file, len);
-        if let Some(error) = walk.refused.take() {
+        let (mut cursor, durable_batch) = RecordCursor::begin(self.volume(), sequence, file, len);
+        if let Some(error) = cursor.refused.take() {
             return Err(unread(error));
         }
         let Some(durable_batch) = durable_batch else {
-            self.report.read_bytes += walk.read_bytes;
+            self.report.read_bytes += cursor.read_bytes;
             self.damaged(sequence);
             return Ok(None);
         };
         let (volume, cluster) = (self.identity.volume, self.identity.cluster);
-        let head = SegmentHeader { volume, cluster, sequence, life: walk.life, durable_batch };
+        let head = SegmentHeader { volume, cluster, sequence, life: cursor.life, durable_batch };
         if let Some(segment) = self.table.segments.get_mut(&sequence) {
             segment.head = Some(head);
         }
@@ -237,33 +232,33 @@ impl Scan {
         self.prove(durable_batch)?;
         // What waits for proof may be named void by a mark in this segment.
         if self.held.is_empty() {
-            self.recall(disk, head, &mut walk);
+            self.recall(disk, head, &mut cursor);
         }
         if last {
-            walk.search_at_most(SEARCH_BYTES_MAX);
+            cursor.search_at_most(SEARCH_BYTES_MAX);
         }
-        while let Some(record) = walk.next_record() {
+        while let Some(record) = cursor.next_record() {
             match record.body {
                 Body::End => self.prove(record.stamp.durable_batch)?,
-                Body::Shard(_) | Body::Tombstones { .. } | Body::Mark { .. } => self.take(record, walk.file())?,
+                Body::Shard(_) | Body::Tombstones { .. } | Body::Mark { .. } => self.take(record, cursor.file())?,
             }
         }
-        if let Some(error) = walk.refused.take() {
+        if let Some(error) = cursor.refused.take() {
             return Err(unread(error));
         }
-        self.report.read_bytes += walk.read_bytes;
-        if walk.damaged_places > 0 {
-            self.report.damaged_places += walk.damaged_places;
+        self.report.read_bytes += cursor.read_bytes;
+        if cursor.damaged_places > 0 {
+            self.report.damaged_places += cursor.damaged_places;
             self.table.read_again(sequence);
         }
-        if !walk.readable {
+        if !cursor.readable {
             self.damaged(sequence);
             return Ok(None);
         }
         if !last {
             self.ended.push_back(sequence);
         }
-        Ok(Some(Tail { life: walk.life, offset: walk.tail_offset }))
+        Ok(Some(Tail { life: cursor.life, offset: cursor.tail_offset }))
     }
 
     fn damaged(&mut self, sequence: u64) {
@@ -277,13 +272,13 @@ impl Scan {
 
     /// Does what the records at the beginning of a segment did, and leaves the walk behind them, if there is a checkpoint that can be
     /// believed.
-    fn recall(&mut self, disk: &dyn Disk, head: SegmentHeader, walk: &mut Walk) {
+    fn recall(&mut self, disk: &dyn Disk, head: SegmentHeader, cursor: &mut RecordCursor) {
         let sequence = head.sequence;
         let Some(segment) = self.table.segments.get_mut(&sequence) else { return };
         // What records did takes less room than they do.
         let found = Checkpoint::load(disk, &self.identity, head, segment.len);
         let believed = found.and_then(|found| match found {
-            Some(found) if !walk.resume(&found.last) => Err("its last record is not in the segment"),
+            Some(found) if !cursor.resume(&found.last) => Err("its last record is not in the segment"),
             found => Ok(found),
         });
         let checkpoint = match believed {
@@ -305,8 +300,10 @@ impl Scan {
         segment.changes = None;
         for change in checkpoint.changes.iter() {
             match change {
-                Change::Stored(id, place) => self.table.insert(id, place),
-                Change::Deleted(id, place) => drop(self.table.delete(id, place.sequence(), place.offset(), sequence)),
+                Change::Stored(id, location) => self.table.insert(id, location),
+                Change::Deleted(id, location) => {
+                    self.table.delete(id, location.sequence(), location.offset(), sequence);
+                }
             }
         }
         // Others may follow.
@@ -357,7 +354,7 @@ impl Scan {
             };
             let voids: Vec<(u64, u64)> = decode_voids(&payload).collect();
             if let Some(segment) = self.table.segments.get_mut(&stamp.sequence) {
-                segment.marks.push(Guide::mark(&held.record, &payload));
+                segment.marks.push(MetadataCopy::mark(&held.record, &payload));
             }
             self.held.retain(|held| !voids.contains(&(held.record.stamp.sequence, held.record.stamp.offset)));
             // Before it wrote this mark, that life had read and synced all that went before.
@@ -372,9 +369,9 @@ impl Scan {
         let stamp = held.record.stamp;
         Ok(match &held.record.body {
             Body::Mark { .. } | Body::End => true,
-            Body::Shard(header) => match Place::new(stamp.sequence, stamp.offset, held.record.span_bytes) {
-                Some(place) => {
-                    self.table.insert(header.id, place);
+            Body::Shard(header) => match Location::new(stamp.sequence, stamp.offset, held.record.span_bytes) {
+                Some(location) => {
+                    self.table.insert(header.id, location);
                     true
                 }
                 None => false,
@@ -406,15 +403,15 @@ impl Scan {
 
     fn finish(
         mut self,
-        disk: Arc<dyn Disk>,
-        options: Options,
+        disk: &dyn Disk,
+        options: &Options,
         tail: Option<(u64, Tail)>,
         spares: Vec<Spare>,
         next_number: u64,
-    ) -> Result<(Store, Recovery), Error> {
+    ) -> Result<RecoveredVolume, Error> {
         let space = disk.space().map_err(Error::open("measure the free space"))?;
-        let capacity_bytes = options.capacity_bytes.unwrap_or(space.total_bytes).min(space.total_bytes);
-        let mut mark = MarkDue {
+        let capacity = Capacity::new(options, space.total_bytes);
+        let mut mark = PendingMark {
             previous_life: options.life,
             proven_batch: self.proven_batch,
             voids: std::mem::take(&mut self.voids),
@@ -424,46 +421,27 @@ impl Scan {
             let segment = &self.table.segments[&sequence];
             mark.previous_life = tail.life;
             let (file, len) = (segment.file.clone(), segment.len);
-            Active { sequence, file, offset: tail.offset, len, named: true, soiled: 0 }
+            ActiveSegment { sequence, file, offset: tail.offset, len, named: true, dirty_until: 0 }
         });
         let mark = (active.is_some() || !mark.voids.is_empty()).then_some(mark);
         self.report.shards = self.table.shards();
         self.report.live_bytes = self.table.live_bytes();
-        let writer = Writer { active, next_number, batch: self.newest_batch, mark, spares, preparing: false };
-        let store = Store {
-            disk,
+        let writer = WriterState { active, next_number, batch: self.newest_batch, mark, spares, preparing: false };
+        Ok(RecoveredVolume {
             identity: self.identity,
-            segment_bytes: segment_bytes(&options, capacity_bytes),
-            options,
-            capacity_bytes,
-            table: RwLock::new(self.table),
-            writer: Mutex::new(writer),
-            sync: Mutex::new(()),
-            durable_batch: AtomicU64::new(self.newest_batch),
-            epoch: AtomicU64::new(0),
-            room_bytes: AtomicU64::new(0),
-            refused_bytes: AtomicU64::new(0),
-            poison: OnceLock::new(),
-            lacking: Mutex::default(),
-            compaction: Mutex::default(),
-            publishing: Mutex::default(),
-        };
-        if let Some(error) = self.refused {
-            // What it holds can be read, even if that ends all writing.
-            let _ = store.refused("save a segment checkpoint", error);
-        }
-        if store.check_poison().is_ok() {
-            let writer = store.lock_writer()?;
-            store.measure_room(&writer)?;
-        }
-        Ok((store, self.report))
+            capacity,
+            table: self.table,
+            writer,
+            checkpoint_error: self.refused,
+            report: self.report,
+        })
     }
 }
 
 /// The payload of a record, if the medium gives it and it matches its checksums.
 fn payload_of(held: &Held, read_bytes: &mut u64) -> Result<Option<Vec<u8>>, Error> {
     *read_bytes += held.record.payload_bytes;
-    crate::walk::payload_of(&*held.file, &held.record).map_err(unread)
+    crate::record_cursor::payload_of(&*held.file, &held.record).map_err(unread)
 }
 
 fn unread(error: io::Error) -> Error {

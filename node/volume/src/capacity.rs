@@ -1,0 +1,101 @@
+//! Free space accounting, and the reserves that keep a nearly full volume able to recover space.
+//!
+//! Client writes stop first, then repair writes, and then compaction. Deletions are never rejected because of a
+//! reserve, since they need little space and free a lot.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use crate::{
+    format::{SECTOR_BYTES, align},
+    operation::Purpose,
+    options::Options,
+};
+
+/// Client writes are rejected when less than this share of the capacity is free.
+const CLIENT_RESERVE_PERCENT: u64 = 10;
+/// Repair writes are rejected when less than this share is free. The remainder is for compaction and deletions.
+const REPAIR_RESERVE_PERCENT: u64 = 3;
+/// The number of segments that must also stay free, so that compaction always has one to copy into. The free space
+/// includes the rest of the active segment, so reserving two guarantees one entire segment.
+const SEGMENTS_RESERVED: u64 = 2;
+/// By default a segment is 1/64 of the capacity, so that a volume has enough segments to reuse some.
+const SEGMENTS_PER_VOLUME: u64 = 64;
+/// Below this size, creating a segment costs more than filling it.
+const SEGMENT_BYTES_MIN: u64 = 4 << 20;
+/// This size bounds the amount that one scan of a segment must read.
+const SEGMENT_BYTES_MAX: u64 = 1 << 30;
+
+/// The size limits and the free space of a volume.
+pub(crate) struct Capacity {
+    capacity_bytes: u64,
+    segment_bytes: u64,
+    /// The number of bytes that can still be written, as of the latest batch or measurement.
+    free_bytes: AtomicU64,
+    /// The free space at the time when a client write was last rejected because of its reserve.
+    rejected_at_bytes: AtomicU64,
+}
+
+impl Capacity {
+    /// Derives the limits from `options` and the size of the disk. The free space is zero until it is first measured.
+    pub(crate) fn new(options: &Options, disk_bytes: u64) -> Self {
+        let capacity_bytes = options.capacity_bytes.unwrap_or(disk_bytes).min(disk_bytes);
+        Self {
+            capacity_bytes,
+            segment_bytes: choose_segment_bytes(options, capacity_bytes),
+            free_bytes: AtomicU64::new(0),
+            rejected_at_bytes: AtomicU64::new(0),
+        }
+    }
+
+    /// Returns the number of bytes that the volume may use.
+    pub(crate) fn total_bytes(&self) -> u64 {
+        self.capacity_bytes
+    }
+
+    /// Returns the size of new segments.
+    pub(crate) fn segment_bytes(&self) -> u64 {
+        self.segment_bytes
+    }
+
+    pub(crate) fn free_bytes(&self) -> u64 {
+        self.free_bytes.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn set_free_bytes(&self, free_bytes: u64) {
+        self.free_bytes.store(free_bytes, Ordering::Relaxed);
+    }
+
+    /// Records that a client write was rejected while `free_bytes` were free.
+    pub(crate) fn record_client_rejection(&self, free_bytes: u64) {
+        self.rejected_at_bytes.store(free_bytes, Ordering::Relaxed);
+    }
+
+    /// Returns the number of bytes that a write for `purpose` must leave free.
+    pub(crate) fn reserve_bytes(&self, purpose: Purpose) -> u64 {
+        let percent = match purpose {
+            Purpose::Client => CLIENT_RESERVE_PERCENT,
+            Purpose::Repair => REPAIR_RESERVE_PERCENT,
+        };
+        // A volume of few segments cannot keep two of them idle.
+        let segments = (SEGMENTS_RESERVED * self.segment_bytes).min(self.capacity_bytes / 4);
+        (self.capacity_bytes / 100 * percent).max(segments)
+    }
+
+    /// Returns the number of bytes that compaction must leave free, so that deletions can always proceed.
+    pub(crate) fn compaction_reserve_bytes(&self) -> u64 {
+        self.segment_bytes / 4
+    }
+
+    /// Returns true if clients should write elsewhere: either the free space is below their reserve, or a client write
+    /// was rejected and the free space has not grown since.
+    pub(crate) fn is_nearly_full(&self, free_bytes: u64) -> bool {
+        free_bytes < self.reserve_bytes(Purpose::Client) || free_bytes <= self.rejected_at_bytes.load(Ordering::Relaxed)
+    }
+}
+
+fn choose_segment_bytes(options: &Options, capacity_bytes: u64) -> u64 {
+    let chosen = options
+        .segment_bytes
+        .unwrap_or_else(|| (capacity_bytes / SEGMENTS_PER_VOLUME).clamp(SEGMENT_BYTES_MIN, SEGMENT_BYTES_MAX));
+    align(chosen.max(8 * SECTOR_BYTES), SECTOR_BYTES)
+}
