@@ -4,10 +4,11 @@
 //! compress no better than those of a scanner.
 
 use std::{
-    collections::BTreeMap,
     fs,
     path::{Path, PathBuf},
 };
+
+use pacsvault_dicom::{Encoding, dataset::DataSet, part10::FileMeta, tags, transfer_syntax};
 
 /// What to make.
 #[derive(Debug, Clone, Copy)]
@@ -24,39 +25,11 @@ const ROWS: u16 = 512;
 const COLUMNS: u16 = 512;
 const PIXEL_BYTES: usize = 2 * 512 * 512;
 
-/// Storage classes, and how the files are encoded (`SPEC: PS3.6 §A`).
+/// Storage classes (`SPEC: PS3.6 §A`).
 const CT_IMAGE: &str = "1.2.840.10008.5.1.4.1.1.2";
 const MULTI_FRAME_IMAGE: &str = "1.2.840.10008.5.1.4.1.1.7.3";
-const EXPLICIT_LITTLE_ENDIAN: &str = "1.2.840.10008.1.2.1";
 /// What writes these files; a number that nobody registers.
 const IMPLEMENTATION: &str = "2.25.64248505238048378787838357962815079654";
-
-/// Elements in the order of their tags, each encoded (`SPEC: PS3.5 §7.1.2`).
-#[derive(Default)]
-struct DataSet(BTreeMap<(u16, u16), Vec<u8>>);
-
-impl DataSet {
-    fn put(&mut self, tag: (u16, u16), representation: &str, value: impl Into<Vec<u8>>) {
-        let mut value = value.into();
-        if value.len() % 2 == 1 {
-            value.push(if representation == "UI" { 0 } else { b' ' });
-        }
-        let mut element = [tag.0.to_le_bytes(), tag.1.to_le_bytes()].concat();
-        element.extend(representation.bytes());
-        if matches!(representation, "OB" | "OW") {
-            element.extend([0, 0]);
-            element.extend(u32::try_from(value.len()).expect("below 4 GiB").to_le_bytes());
-        } else {
-            element.extend(u16::try_from(value.len()).expect("a short value").to_le_bytes());
-        }
-        element.append(&mut value);
-        self.0.insert(tag, element);
-    }
-
-    fn into_bytes(self) -> Vec<u8> {
-        self.0.into_values().collect::<Vec<_>>().concat()
-    }
-}
 
 /// Writes the study into `dir` (made if needed) and returns the paths, in order. `progress` is called after each file.
 pub fn write_study(dir: &Path, recipe: Recipe, mut progress: impl FnMut(u64)) -> anyhow::Result<Vec<PathBuf>> {
@@ -92,92 +65,89 @@ fn instance_uid(recipe: Recipe, series: u32, number: u32) -> String {
 
 /// Writes a file of DICOM Part 10: a preamble, the meta group, the data set.
 fn write(path: &Path, object: DataSet, class: &str, instance: &str) -> anyhow::Result<()> {
-    let mut meta = DataSet::default();
-    meta.put((0x0002, 0x0001), "OB", [0, 1]); // FileMetaInformationVersion
-    meta.put((0x0002, 0x0002), "UI", class); // MediaStorageSOPClassUID
-    meta.put((0x0002, 0x0003), "UI", instance); // MediaStorageSOPInstanceUID
-    meta.put((0x0002, 0x0010), "UI", EXPLICIT_LITTLE_ENDIAN); // TransferSyntaxUID
-    meta.put((0x0002, 0x0012), "UI", IMPLEMENTATION); // ImplementationClassUID
-    let meta = meta.into_bytes();
-    let mut length = DataSet::default();
-    length.put((0x0002, 0x0000), "UL", u32::try_from(meta.len())?.to_le_bytes()); // FileMetaInformationGroupLength
-    Ok(fs::write(path, [vec![0; 128], b"DICM".to_vec(), length.into_bytes(), meta, object.into_bytes()].concat())?)
+    let meta = FileMeta {
+        implementation_class_uid: IMPLEMENTATION,
+        ..FileMeta::new(class, instance, transfer_syntax::EXPLICIT_LITTLE)
+    };
+    Ok(fs::write(path, [meta.encode(), object.write(Encoding::EXPLICIT_LITTLE)].concat())?)
 }
 
 fn common(recipe: Recipe, series: u32, number: u32, class: &str, modality: &str) -> DataSet {
     let mut object = DataSet::default();
     let o = &mut object;
-    o.put((0x0008, 0x0005), "CS", "ISO_IR 192"); // SpecificCharacterSet
-    o.put((0x0008, 0x0016), "UI", class); // SOPClassUID
-    o.put((0x0008, 0x0018), "UI", instance_uid(recipe, series, number)); // SOPInstanceUID
-    o.put((0x0008, 0x0020), "DA", "20260105"); // StudyDate
-    o.put((0x0008, 0x0023), "DA", "20260105"); // ContentDate
-    o.put((0x0008, 0x0030), "TM", "101500"); // StudyTime
-    o.put((0x0008, 0x0033), "TM", "101500"); // ContentTime
-    o.put((0x0008, 0x0050), "SH", format!("DEMO{}", recipe.seed % 1_000_000)); // AccessionNumber
-    o.put((0x0008, 0x0060), "CS", modality); // Modality
-    o.put((0x0008, 0x0070), "LO", "pacsvault"); // Manufacturer
-    o.put((0x0008, 0x0090), "PN", ""); // ReferringPhysicianName
-    o.put((0x0008, 0x1030), "LO", "Synthetic phantom"); // StudyDescription
-    o.put((0x0010, 0x0010), "PN", "Phantom^Demo"); // PatientName
-    o.put((0x0010, 0x0020), "LO", format!("PHANTOM-{}", recipe.seed % 1_000_000)); // PatientID
-    o.put((0x0010, 0x0030), "DA", "19700101"); // PatientBirthDate
-    o.put((0x0010, 0x0040), "CS", "O"); // PatientSex
-    o.put((0x0020, 0x000d), "UI", study_uid(recipe)); // StudyInstanceUID
-    o.put((0x0020, 0x000e), "UI", series_uid(recipe, series)); // SeriesInstanceUID
-    o.put((0x0020, 0x0010), "SH", "1"); // StudyID
-    o.put((0x0020, 0x0011), "IS", series.to_string()); // SeriesNumber
-    o.put((0x0020, 0x0013), "IS", number.to_string()); // InstanceNumber
-    o.put((0x0028, 0x0002), "US", 1_u16.to_le_bytes()); // SamplesPerPixel
-    o.put((0x0028, 0x0004), "CS", "MONOCHROME2"); // PhotometricInterpretation
-    o.put((0x0028, 0x0010), "US", ROWS.to_le_bytes()); // Rows
-    o.put((0x0028, 0x0011), "US", COLUMNS.to_le_bytes()); // Columns
-    o.put((0x0028, 0x0100), "US", 16_u16.to_le_bytes()); // BitsAllocated
-    o.put((0x0028, 0x0101), "US", 16_u16.to_le_bytes()); // BitsStored
-    o.put((0x0028, 0x0102), "US", 15_u16.to_le_bytes()); // HighBit
-    o.put((0x0028, 0x1052), "DS", "0"); // RescaleIntercept
-    o.put((0x0028, 0x1053), "DS", "1"); // RescaleSlope
-    o.put((0x0018, 0x0015), "CS", "HEAD"); // BodyPartExamined
+    o.push_bytes(tags::SPECIFIC_CHARACTER_SET, "ISO_IR 192");
+    o.push_bytes(tags::SOP_CLASS_UID, class);
+    o.push_bytes(tags::SOP_INSTANCE_UID, instance_uid(recipe, series, number));
+    o.push_bytes(tags::STUDY_DATE, "20260105");
+    o.push_bytes(tags::CONTENT_DATE, "20260105");
+    o.push_bytes(tags::STUDY_TIME, "101500");
+    o.push_bytes(tags::CONTENT_TIME, "101500");
+    o.push_bytes(tags::ACCESSION_NUMBER, format!("DEMO{}", recipe.seed % 1_000_000));
+    o.push_bytes(tags::MODALITY, modality);
+    o.push_bytes(tags::MANUFACTURER, "pacsvault");
+    o.push_bytes(tags::REFERRING_PHYSICIAN_NAME, "");
+    o.push_bytes(tags::STUDY_DESCRIPTION, "Synthetic phantom");
+    o.push_bytes(tags::PATIENT_NAME, "Phantom^Demo");
+    o.push_bytes(tags::PATIENT_ID, format!("PHANTOM-{}", recipe.seed % 1_000_000));
+    o.push_bytes(tags::PATIENT_BIRTH_DATE, "19700101");
+    o.push_bytes(tags::PATIENT_SEX, "O");
+    o.push_bytes(tags::STUDY_INSTANCE_UID, study_uid(recipe));
+    o.push_bytes(tags::SERIES_INSTANCE_UID, series_uid(recipe, series));
+    o.push_bytes(tags::STUDY_ID, "1");
+    o.push_bytes(tags::SERIES_NUMBER, series.to_string());
+    o.push_bytes(tags::INSTANCE_NUMBER, number.to_string());
+    o.push_bytes(tags::SAMPLES_PER_PIXEL, 1_u16.to_le_bytes());
+    o.push_bytes(tags::PHOTOMETRIC_INTERPRETATION, "MONOCHROME2");
+    o.push_bytes(tags::ROWS, ROWS.to_le_bytes());
+    o.push_bytes(tags::COLUMNS, COLUMNS.to_le_bytes());
+    o.push_bytes(tags::BITS_ALLOCATED, 16_u16.to_le_bytes());
+    o.push_bytes(tags::BITS_STORED, 16_u16.to_le_bytes());
+    o.push_bytes(tags::HIGH_BIT, 15_u16.to_le_bytes());
+    o.push_bytes(tags::RESCALE_INTERCEPT, "0");
+    o.push_bytes(tags::RESCALE_SLOPE, "1");
+    o.push_bytes(tags::BODY_PART_EXAMINED, "HEAD");
     object
 }
 
 fn ct_slice(recipe: Recipe, number: u32) -> DataSet {
     let mut object = common(recipe, 1, number, CT_IMAGE, "CT");
     let o = &mut object;
-    o.put((0x0008, 0x0008), "CS", "ORIGINAL\\PRIMARY\\AXIAL"); // ImageType
-    o.put((0x0008, 0x103e), "LO", "Axial phantom"); // SeriesDescription
-    o.put((0x0018, 0x0050), "DS", "1.0"); // SliceThickness
-    o.put((0x0018, 0x0060), "DS", "120"); // KVP
-    o.put((0x0018, 0x5100), "CS", "HFS"); // PatientPosition
-    o.put((0x0020, 0x0012), "IS", "1"); // AcquisitionNumber
-    o.put((0x0020, 0x0032), "DS", format!("-128\\-128\\{number}")); // ImagePositionPatient
-    o.put((0x0020, 0x0037), "DS", "1\\0\\0\\0\\1\\0"); // ImageOrientationPatient
-    o.put((0x0020, 0x0052), "UI", series_uid(recipe, 9)); // FrameOfReferenceUID
-    o.put((0x0020, 0x1040), "LO", ""); // PositionReferenceIndicator
-    o.put((0x0028, 0x0030), "DS", "0.5\\0.5"); // PixelSpacing
-    o.put((0x0028, 0x0103), "US", 1_u16.to_le_bytes()); // PixelRepresentation
-    o.put((0x0028, 0x1050), "DS", "40"); // WindowCenter
-    o.put((0x0028, 0x1051), "DS", "400"); // WindowWidth
-    o.put((0x7fe0, 0x0010), "OW", pixels(recipe.seed, number)); // PixelData
+    o.push_bytes(tags::IMAGE_TYPE, "ORIGINAL\\PRIMARY\\AXIAL");
+    o.push_bytes(tags::SERIES_DESCRIPTION, "Axial phantom");
+    o.push_bytes(tags::SLICE_THICKNESS, "1.0");
+    o.push_bytes(tags::KVP, "120");
+    o.push_bytes(tags::PATIENT_POSITION, "HFS");
+    o.push_bytes(tags::ACQUISITION_NUMBER, "1");
+    o.push_bytes(tags::IMAGE_POSITION_PATIENT, format!("-128\\-128\\{number}"));
+    o.push_bytes(tags::IMAGE_ORIENTATION_PATIENT, "1\\0\\0\\0\\1\\0");
+    o.push_bytes(tags::FRAME_OF_REFERENCE_UID, series_uid(recipe, 9));
+    o.push_bytes(tags::POSITION_REFERENCE_INDICATOR, "");
+    o.push_bytes(tags::PIXEL_SPACING, "0.5\\0.5");
+    o.push_bytes(tags::PIXEL_REPRESENTATION, 1_u16.to_le_bytes());
+    o.push_bytes(tags::WINDOW_CENTER, "40");
+    o.push_bytes(tags::WINDOW_WIDTH, "400");
+    o.push_bytes(tags::PIXEL_DATA, pixels(recipe.seed, number));
     object
 }
 
 fn multi_frame(recipe: Recipe) -> DataSet {
     let mut object = common(recipe, 2, 1, MULTI_FRAME_IMAGE, "OT");
     let o = &mut object;
-    o.put((0x0008, 0x0008), "CS", "DERIVED\\SECONDARY"); // ImageType
-    o.put((0x0008, 0x0064), "CS", "SYN"); // ConversionType
-    o.put((0x0008, 0x103e), "LO", "Multi-frame phantom"); // SeriesDescription
-    o.put((0x0018, 0x1063), "DS", "40"); // FrameTime
-    o.put((0x0020, 0x0020), "CS", ""); // PatientOrientation
-    o.put((0x0028, 0x0008), "IS", recipe.frames.to_string()); // NumberOfFrames
-    o.put((0x0028, 0x0009), "AT", [0x18, 0x00, 0x63, 0x10]); // FrameIncrementPointer: FrameTime
-    o.put((0x0028, 0x0103), "US", 0_u16.to_le_bytes()); // PixelRepresentation
-    o.put((0x0028, 0x0301), "CS", "NO"); // BurnedInAnnotation
-    o.put((0x0028, 0x1054), "LO", "US"); // RescaleType
-    o.put((0x2050, 0x0020), "CS", "IDENTITY"); // PresentationLUTShape
+    o.push_bytes(tags::IMAGE_TYPE, "DERIVED\\SECONDARY");
+    o.push_bytes(tags::CONVERSION_TYPE, "SYN");
+    o.push_bytes(tags::SERIES_DESCRIPTION, "Multi-frame phantom");
+    o.push_bytes(tags::FRAME_TIME, "40");
+    o.push_bytes(tags::PATIENT_ORIENTATION, "");
+    o.push_bytes(tags::NUMBER_OF_FRAMES, recipe.frames.to_string());
+    o.push_bytes(tags::FRAME_INCREMENT_POINTER, [0x18, 0x00, 0x63, 0x10]); // Frame Time
+    o.push_bytes(tags::PIXEL_REPRESENTATION, 0_u16.to_le_bytes());
+    o.push_bytes(tags::BURNED_IN_ANNOTATION, "NO");
+    o.push_bytes(tags::RESCALE_TYPE, "US");
+    o.push_bytes(tags::PRESENTATION_LUT_SHAPE, "IDENTITY");
     let frames: Vec<Vec<u8>> = (1..=recipe.frames).map(|frame| pixels(recipe.seed ^ 0x5eed, frame)).collect();
-    o.put((0x7fe0, 0x0010), "OW", frames.concat()); // PixelData
+    let pixel_data = frames.concat();
+    assert!(u32::try_from(pixel_data.len()).is_ok(), "the pixel data must be below 4 GiB");
+    o.push_bytes(tags::PIXEL_DATA, pixel_data);
     object
 }
 

@@ -1,6 +1,8 @@
 //! The attributes that the catalog keeps: what DICOM queries at study, series and instance level ask for
 //! (`SPEC: PS3.4 §C.6.2`), and what tells how to decode.
 
+use crate::tags;
+
 /// Value representation: how a value is written, and how queries are compared with it (`SPEC: PS3.5 §6.2`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Vr {
@@ -72,56 +74,49 @@ const fn row(tag: u32, keyword: &'static str, vr: Vr, level: Level) -> Indexed {
     Indexed { tag, keyword, vr, level }
 }
 
-/// Tag of the transfer syntax, which stands in the file's meta group.
-pub const TRANSFER_SYNTAX: u32 = 0x0002_0010;
-pub const CHARACTER_SET: u32 = 0x0008_0005;
-pub const INSTANCE: u32 = 0x0008_0018;
-pub const STUDY: u32 = 0x0020_000d;
-pub const SERIES: u32 = 0x0020_000e;
-
 /// All of them, by tag.
 pub const INDEXED: [Indexed; 32] = [
-    row(TRANSFER_SYNTAX, "TransferSyntaxUID", Vr::Ui, Level::Instance),
-    row(CHARACTER_SET, "SpecificCharacterSet", Vr::Cs, Level::Instance),
-    row(0x0008_0016, "SOPClassUID", Vr::Ui, Level::Instance),
-    row(INSTANCE, "SOPInstanceUID", Vr::Ui, Level::Instance),
-    row(0x0008_0020, "StudyDate", Vr::Da, Level::Study),
-    row(0x0008_0021, "SeriesDate", Vr::Da, Level::Series),
-    row(0x0008_0030, "StudyTime", Vr::Tm, Level::Study),
-    row(0x0008_0031, "SeriesTime", Vr::Tm, Level::Series),
-    row(0x0008_0050, "AccessionNumber", Vr::Sh, Level::Study),
-    row(0x0008_0060, "Modality", Vr::Cs, Level::Series),
-    row(0x0008_0070, "Manufacturer", Vr::Lo, Level::Series),
-    row(0x0008_0080, "InstitutionName", Vr::Lo, Level::Series),
-    row(0x0008_0090, "ReferringPhysicianName", Vr::Pn, Level::Study),
-    row(0x0008_1030, "StudyDescription", Vr::Lo, Level::Study),
-    row(0x0008_103e, "SeriesDescription", Vr::Lo, Level::Series),
-    row(0x0010_0010, "PatientName", Vr::Pn, Level::Study),
-    row(0x0010_0020, "PatientID", Vr::Lo, Level::Study),
-    row(0x0010_0021, "IssuerOfPatientID", Vr::Lo, Level::Study),
-    row(0x0010_0030, "PatientBirthDate", Vr::Da, Level::Study),
-    row(0x0010_0040, "PatientSex", Vr::Cs, Level::Study),
-    row(0x0010_1010, "PatientAge", Vr::As, Level::Study),
-    row(0x0018_0015, "BodyPartExamined", Vr::Cs, Level::Series),
-    row(STUDY, "StudyInstanceUID", Vr::Ui, Level::Study),
-    row(SERIES, "SeriesInstanceUID", Vr::Ui, Level::Series),
-    row(0x0020_0010, "StudyID", Vr::Sh, Level::Study),
-    row(0x0020_0011, "SeriesNumber", Vr::Is, Level::Series),
-    row(0x0020_0013, "InstanceNumber", Vr::Is, Level::Instance),
-    row(0x0028_0008, "NumberOfFrames", Vr::Is, Level::Instance),
-    row(0x0028_0010, "Rows", Vr::Us, Level::Instance),
-    row(0x0028_0011, "Columns", Vr::Us, Level::Instance),
-    row(0x0028_0100, "BitsAllocated", Vr::Us, Level::Instance),
-    row(0x0040_0244, "PerformedProcedureStepStartDate", Vr::Da, Level::Series),
+    row(tags::TRANSFER_SYNTAX_UID, "TransferSyntaxUID", Vr::Ui, Level::Instance),
+    row(tags::SPECIFIC_CHARACTER_SET, "SpecificCharacterSet", Vr::Cs, Level::Instance),
+    row(tags::SOP_CLASS_UID, "SOPClassUID", Vr::Ui, Level::Instance),
+    row(tags::SOP_INSTANCE_UID, "SOPInstanceUID", Vr::Ui, Level::Instance),
+    row(tags::STUDY_DATE, "StudyDate", Vr::Da, Level::Study),
+    row(tags::SERIES_DATE, "SeriesDate", Vr::Da, Level::Series),
+    row(tags::STUDY_TIME, "StudyTime", Vr::Tm, Level::Study),
+    row(tags::SERIES_TIME, "SeriesTime", Vr::Tm, Level::Series),
+    row(tags::ACCESSION_NUMBER, "AccessionNumber", Vr::Sh, Level::Study),
+    row(tags::MODALITY, "Modality", Vr::Cs, Level::Series),
+    row(tags::MANUFACTURER, "Manufacturer", Vr::Lo, Level::Series),
+    row(tags::INSTITUTION_NAME, "InstitutionName", Vr::Lo, Level::Series),
+    row(tags::REFERRING_PHYSICIAN_NAME, "ReferringPhysicianName", Vr::Pn, Level::Study),
+    row(tags::STUDY_DESCRIPTION, "StudyDescription", Vr::Lo, Level::Study),
+    row(tags::SERIES_DESCRIPTION, "SeriesDescription", Vr::Lo, Level::Series),
+    row(tags::PATIENT_NAME, "PatientName", Vr::Pn, Level::Study),
+    row(tags::PATIENT_ID, "PatientID", Vr::Lo, Level::Study),
+    row(tags::ISSUER_OF_PATIENT_ID, "IssuerOfPatientID", Vr::Lo, Level::Study),
+    row(tags::PATIENT_BIRTH_DATE, "PatientBirthDate", Vr::Da, Level::Study),
+    row(tags::PATIENT_SEX, "PatientSex", Vr::Cs, Level::Study),
+    row(tags::PATIENT_AGE, "PatientAge", Vr::As, Level::Study),
+    row(tags::BODY_PART_EXAMINED, "BodyPartExamined", Vr::Cs, Level::Series),
+    row(tags::STUDY_INSTANCE_UID, "StudyInstanceUID", Vr::Ui, Level::Study),
+    row(tags::SERIES_INSTANCE_UID, "SeriesInstanceUID", Vr::Ui, Level::Series),
+    row(tags::STUDY_ID, "StudyID", Vr::Sh, Level::Study),
+    row(tags::SERIES_NUMBER, "SeriesNumber", Vr::Is, Level::Series),
+    row(tags::INSTANCE_NUMBER, "InstanceNumber", Vr::Is, Level::Instance),
+    row(tags::NUMBER_OF_FRAMES, "NumberOfFrames", Vr::Is, Level::Instance),
+    row(tags::ROWS, "Rows", Vr::Us, Level::Instance),
+    row(tags::COLUMNS, "Columns", Vr::Us, Level::Instance),
+    row(tags::BITS_ALLOCATED, "BitsAllocated", Vr::Us, Level::Instance),
+    row(tags::PERFORMED_PROCEDURE_STEP_START_DATE, "PerformedProcedureStepStartDate", Vr::Da, Level::Series),
 ];
 
 /// Attributes that say how much there is: no image has them, queries do (`SPEC: PS3.4 §C.3.4`).
 pub const COUNTED: [Indexed; 5] = [
-    row(0x0008_0061, "ModalitiesInStudy", Vr::Cs, Level::Study),
-    row(0x0008_0062, "SOPClassesInStudy", Vr::Ui, Level::Study),
-    row(0x0020_1206, "NumberOfStudyRelatedSeries", Vr::Is, Level::Study),
-    row(0x0020_1208, "NumberOfStudyRelatedInstances", Vr::Is, Level::Study),
-    row(0x0020_1209, "NumberOfSeriesRelatedInstances", Vr::Is, Level::Series),
+    row(tags::MODALITIES_IN_STUDY, "ModalitiesInStudy", Vr::Cs, Level::Study),
+    row(tags::SOP_CLASSES_IN_STUDY, "SOPClassesInStudy", Vr::Ui, Level::Study),
+    row(tags::NUMBER_OF_STUDY_RELATED_SERIES, "NumberOfStudyRelatedSeries", Vr::Is, Level::Study),
+    row(tags::NUMBER_OF_STUDY_RELATED_INSTANCES, "NumberOfStudyRelatedInstances", Vr::Is, Level::Study),
+    row(tags::NUMBER_OF_SERIES_RELATED_INSTANCES, "NumberOfSeriesRelatedInstances", Vr::Is, Level::Series),
 ];
 
 /// The entry of an attribute that the catalog keeps.
@@ -145,4 +140,17 @@ pub fn searched_by_name(name: &str) -> Option<&'static Indexed> {
 /// Keyword of an attribute that can be asked for, or its tag in the standard form.
 pub fn keyword(tag: u32) -> String {
     searched(tag).map_or_else(|| format!("({:04X},{:04X})", tag >> 16, tag & 0xffff), |it| it.keyword.to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn searchable_attributes_match_the_dictionary() {
+        for attribute in INDEXED.iter().chain(&COUNTED) {
+            assert_eq!(tags::parse(attribute.keyword), Some(attribute.tag));
+            assert_eq!(tags::vr_of(attribute.tag), attribute.vr.name().as_bytes());
+        }
+    }
 }

@@ -5,13 +5,14 @@ use std::collections::BTreeSet;
 use pacsvault_model::{catalog::command::Attribute, documents::MEANT_PATIENTS};
 
 use crate::{
-    attributes::{Level, STUDY, indexed},
-    patient_label,
+    attributes::{Level, indexed},
+    patient::patient_label,
+    tags,
 };
 
 /// Whether a correction can say this: all that describes a patient or a study, but for the study's UID.
 pub fn is_correctable(tag: u32) -> bool {
-    tag != STUDY && indexed(tag).is_some_and(|attribute| attribute.level == Level::Study)
+    tag != tags::STUDY_INSTANCE_UID && indexed(tag).is_some_and(|attribute| attribute.level == Level::Study)
 }
 
 /// The patients whose images a correction is meant for, each as [`patient_label`] calls them; `None`: all.
@@ -52,11 +53,27 @@ mod tests {
         let of = |all: &[(u32, &str)]| -> Vec<Attribute> {
             all.iter().map(|(tag, value)| Attribute { tag: *tag, value: (*value).to_owned() }).collect()
         };
-        let mut attributes = of(&[(0x0008_0060, "CT"), (0x0010_0010, "Doe"), (0x0010_0020, "1"), (STUDY, "1.2")]);
-        correct(&mut attributes, &of(&[(0x0010_0020, "2"), (0x0010_0010, ""), (0x0008_0060, "MR"), (STUDY, "1.3")]));
-        assert_eq!(attributes, of(&[(0x0008_0060, "CT"), (0x0010_0020, "2"), (STUDY, "1.2")]));
+        let mut attributes = of(&[
+            (tags::MODALITY, "CT"),
+            (tags::PATIENT_NAME, "Doe"),
+            (tags::PATIENT_ID, "1"),
+            (tags::STUDY_INSTANCE_UID, "1.2"),
+        ]);
+        correct(
+            &mut attributes,
+            &of(&[
+                (tags::PATIENT_ID, "2"),
+                (tags::PATIENT_NAME, ""),
+                (tags::MODALITY, "MR"),
+                (tags::STUDY_INSTANCE_UID, "1.3"),
+            ]),
+        );
+        assert_eq!(
+            attributes,
+            of(&[(tags::MODALITY, "CT"), (tags::PATIENT_ID, "2"), (tags::STUDY_INSTANCE_UID, "1.2")])
+        );
 
-        let (name, id, issuer) = (0x0010_0010, 0x0010_0020, 0x0010_0021);
+        let (name, id, issuer) = (tags::PATIENT_NAME, tags::PATIENT_ID, tags::ISSUER_OF_PATIENT_ID);
         let correction = of(&[(id, "2"), (MEANT_PATIENTS, "13\\1@North\\Doe")]);
         let counts = |image: &[(u32, &str)]| !for_image(&of(image), &correction).is_empty();
         assert!(counts(&[(id, "13")]) && counts(&[(id, "1"), (issuer, "North")]) && counts(&[(name, "Doe")]));

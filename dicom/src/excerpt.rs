@@ -9,11 +9,12 @@ use std::{
 };
 
 use crate::{
-    Beginning, Error,
-    attributes::CHARACTER_SET,
     charset::Charset,
-    element::{Element, Elements, ITEM, ITEM_END, SEQUENCE_END},
-    header::{decimal, open, printable},
+    error::Error,
+    header::{Beginning, decimal, open, printable},
+    parser::{element::ElementHeader, lenient::LenientReader},
+    tags,
+    vr::VrCode,
 };
 
 /// A presentation state of 5,000 images has three for each.
@@ -26,10 +27,15 @@ pub const RAW_BYTES_MAX: usize = 512;
 pub struct Key {
     /// `(group << 16) | element`.
     pub tag: u32,
-    /// Its value representation.
-    pub vr: &'static str,
     /// What is wanted of its items, if it is a sequence.
     pub inside: &'static [Key],
+}
+
+impl Key {
+    /// Returns the VR that the dictionary defines for the attribute.
+    pub(crate) fn vr(&self) -> VrCode {
+        tags::vr_of(self.tag)
+    }
 }
 
 /// What an attribute says.
@@ -57,7 +63,7 @@ pub fn excerpt<'a>(source: impl Read + 'a, size_bytes: u64, keys: &[Key]) -> Res
 }
 
 struct Reader<'a> {
-    elements: Elements<'a>,
+    elements: LenientReader<'a>,
     /// Elements that may still be kept.
     left: usize,
 }
@@ -66,17 +72,19 @@ impl Reader<'_> {
     /// Reads up to the byte `end` or a delimiter, and no tag above `last`.
     fn data_set(&mut self, keys: &[Key], (end, last): (Option<u64>, u32), mut charset: Charset) -> io::Result<Values> {
         let mut values = Values::new();
-        while let Some(element) = self.next(end, ITEM_END)?.filter(|element| element.tag <= last) {
+        while let Some(element) = self.next(end, tags::ITEM_DELIMITER)?.filter(|element| element.tag <= last) {
             let key = keys.iter().find(|key| key.tag == element.tag).filter(|_| self.left > 0);
             let is_sequence = element.vr.is_none_or(|vr| &vr == b"SQ");
             let value = match key {
-                _ if element.tag == CHARACTER_SET && !element.undefined() => {
+                _ if element.tag == tags::SPECIFIC_CHARACTER_SET && !element.has_undefined_length() => {
                     let declared = self.elements.take(element, RAW_BYTES_MAX)?.unwrap_or_default();
                     charset = Charset::declared(&printable(&declared)).0;
                     None
                 }
-                Some(key) if key.vr == "SQ" && is_sequence => Some(self.items(key, element, charset)?),
-                Some(key) if key.vr != "SQ" && !element.undefined() => self.text(key, element, charset)?,
+                Some(key) if &key.vr() == b"SQ" && is_sequence => Some(self.items(key, element, charset)?),
+                Some(key) if &key.vr() != b"SQ" && !element.has_undefined_length() => {
+                    self.text(key, element, charset)?
+                }
                 _ if self.elements.skip(element)? => None,
                 _ => break,
             };
@@ -88,12 +96,12 @@ impl Reader<'_> {
         Ok(values)
     }
 
-    fn items(&mut self, key: &Key, sequence: Element, charset: Charset) -> io::Result<Value> {
+    fn items(&mut self, key: &Key, sequence: ElementHeader, charset: Charset) -> io::Result<Value> {
         let (end, mut items) = (self.elements.enter(sequence)?, Vec::new());
-        while let Some(item) = self.next(end, SEQUENCE_END)?.filter(|item| item.tag == ITEM) {
+        while let Some(item) = self.next(end, tags::SEQUENCE_DELIMITER)?.filter(|item| item.tag == tags::ITEM) {
             let end = self.elements.enter(item)?;
             // An item without its end gives way to the next item.
-            let values = self.data_set(key.inside, (end, ITEM - 1), charset)?;
+            let values = self.data_set(key.inside, (end, tags::ITEM - 1), charset)?;
             if self.left > 0 {
                 self.left -= 1;
                 items.push(values);
@@ -102,18 +110,18 @@ impl Reader<'_> {
         Ok(Value::Items(items))
     }
 
-    fn text(&mut self, key: &Key, element: Element, charset: Charset) -> io::Result<Option<Value>> {
+    fn text(&mut self, key: &Key, element: ElementHeader, charset: Charset) -> io::Result<Option<Value>> {
         let mut raw = self.elements.take(element, RAW_BYTES_MAX)?.unwrap_or_default();
-        if matches!(key.vr, "US" | "UL") {
+        if matches!(&key.vr(), b"US" | b"UL") {
             raw = decimal(self.elements.encoding, &raw);
         }
         let raw = raw.split(|byte| *byte == 0).next().unwrap_or_default();
-        let text = charset.decode(raw, key.vr == "PN").0.trim().to_owned();
+        let text = charset.decode(raw, &key.vr() == b"PN").0.trim().to_owned();
         Ok((!text.is_empty()).then_some(Value::Text(text)))
     }
 
     /// The next element before the byte `end`. A `delimiter` is passed over, and ends them, too.
-    fn next(&mut self, end: Option<u64>, delimiter: u32) -> io::Result<Option<Element>> {
+    fn next(&mut self, end: Option<u64>, delimiter: u32) -> io::Result<Option<ElementHeader>> {
         if end.is_some_and(|end| self.elements.stream.position() >= end) {
             return Ok(None);
         }

@@ -13,11 +13,17 @@ use pacsvault_model::{
 };
 
 use crate::{
-    attributes::{CHARACTER_SET, INDEXED, INSTANCE, SERIES, STUDY, TRANSFER_SYNTAX, Vr, indexed, keyword},
+    attributes::{INDEXED, Vr, indexed, keyword},
     charset::Charset,
-    element::{Element, Elements, Encoding, PIXEL_DATA},
+    encoding::Encoding,
     error::{Error, UNKNOWN},
-    stream::{Stream, WINDOW_BYTES},
+    parser::{
+        element::ElementHeader,
+        lenient::LenientReader,
+        stream::{Stream, WINDOW_BYTES},
+    },
+    part10::{self, MAGIC, META_OFFSET, PREAMBLE_BYTES},
+    sop_class, tags, transfer_syntax,
 };
 
 /// Most bytes of one value kept, as text. Longer ones are cut at a character: the index serves search, not display.
@@ -30,21 +36,17 @@ const REST_BYTES_MAX: u64 = 16 << 20;
 /// After this tag nothing is wanted.
 const LAST: u32 = INDEXED[INDEXED.len() - 1].tag;
 /// From Content Sequence on stand reports, documents, waveforms, structures and pixel data: what a file was made for.
-const CONTENT: u32 = 0x0040_a730;
-const ROWS: u32 = 0x0028_0010;
+const CONTENT: u32 = tags::CONTENT_SEQUENCE;
 /// How compressed pixel data end (`SPEC: PS3.5 §A.4`), and in how many last bytes of a file: signatures and padding may
 /// follow.
 const SEQUENCE_END: [u8; 8] = [0xfe, 0xff, 0xdd, 0xe0, 0, 0, 0, 0];
 const END_BYTES: u64 = 64 << 10;
 /// Identifiers that make the key, in the order of their tags.
-const KEY: [(u32, &str); 3] =
-    [(INSTANCE, "SOP Instance UID"), (STUDY, "Study Instance UID"), (SERIES, "Series Instance UID")];
-/// Media Storage SOP Class UID, and its value in a DICOMDIR (`SPEC: PS3.4 §I.4`).
-const MEDIA_CLASS: u32 = 0x0002_0002;
-const MEDIA_DIRECTORY: &str = "1.2.840.10008.1.3.10";
-const IMPLICIT: &str = "1.2.840.10008.1.2";
-/// Directory Record Sequence: only a DICOMDIR has one.
-const DIRECTORY_RECORDS: u32 = 0x0004_1220;
+const KEY: [(u32, &str); 3] = [
+    (tags::SOP_INSTANCE_UID, "SOP Instance UID"),
+    (tags::STUDY_INSTANCE_UID, "Study Instance UID"),
+    (tags::SERIES_INSTANCE_UID, "Series Instance UID"),
+];
 
 /// How files of other kinds begin that lie among images.
 const KINDS: [(&[u8], &str); 9] = [
@@ -146,33 +148,34 @@ pub struct Beginning {
 }
 
 /// Goes to the first element of the data set.
-pub(crate) fn open<'a>(source: impl Read + 'a, size_bytes: u64) -> Result<(Beginning, Elements<'a>), Error> {
+pub(crate) fn open<'a>(source: impl Read + 'a, size_bytes: u64) -> Result<(Beginning, LenientReader<'a>), Error> {
     let mut stream = Stream::new(source, size_bytes);
-    let has_preamble = stream.peek(132).map_err(Error::Read)?.get(128..) == Some(b"DICM".as_slice());
+    let has_preamble = part10::has_preamble(stream.peek(META_OFFSET).map_err(Error::Read)?);
     let (mut elements, mut values) = (begin(stream)?, Values::default());
     values.read_meta(&mut elements).map_err(Error::Read)?;
     let size_bytes = elements.stream.position();
     let elements = data_set(elements, &values).map_err(Error::Read)?;
     let seeming = match elements.encoding {
-        _ if elements.stream.is_inflated => "1.2.840.10008.1.2.1.99",
-        Encoding { explicit: false, .. } => IMPLICIT,
-        Encoding { big_endian: false, .. } => "1.2.840.10008.1.2.1",
-        Encoding { big_endian: true, .. } => "1.2.840.10008.1.2.2",
+        _ if elements.stream.is_inflated => transfer_syntax::DEFLATED,
+        Encoding { explicit: false, .. } => transfer_syntax::IMPLICIT_LITTLE,
+        Encoding { big_endian: false, .. } => transfer_syntax::EXPLICIT_LITTLE,
+        Encoding { big_endian: true, .. } => transfer_syntax::EXPLICIT_BIG,
     };
-    let named = values.raw.get(&TRANSFER_SYNTAX).map(|value| printable(value));
+    let named = values.raw.get(&tags::TRANSFER_SYNTAX_UID).map(|value| printable(value));
     let is_whole = has_preamble && named.is_some();
     Ok((Beginning { is_whole, size_bytes, syntax: named.unwrap_or_else(|| seeming.to_owned()) }, elements))
 }
 
 /// Goes to the first element: behind the preamble and `DICM` (`SPEC: PS3.10 §7.1`), or where it is without them.
-fn begin(mut stream: Stream<'_>) -> Result<Elements<'_>, Error> {
+fn begin(mut stream: Stream<'_>) -> Result<LenientReader<'_>, Error> {
     let start = stream.peek(WINDOW_BYTES).map_err(Error::Read)?;
     if start.is_empty() {
         return Err(Error::Empty);
     }
-    let magic = [128, 0].into_iter().find(|at| start.get(*at..at + 4) == Some(b"DICM".as_slice()));
+    let magic = [PREAMBLE_BYTES, 0].into_iter().find(|at| start.get(*at..at + MAGIC.len()) == Some(MAGIC));
     // Where data sets usually begin: with group 2 or 8, in either order of bytes.
-    let usual = [0, 128, 132].map(|at| (at, matches!(start.get(at..at + 2), Some([2 | 8, 0] | [0, 2 | 8]))));
+    let usual =
+        [0, PREAMBLE_BYTES, META_OFFSET].map(|at| (at, matches!(start.get(at..at + 2), Some([2 | 8, 0] | [0, 2 | 8]))));
     let error = if start.iter().all(|byte| *byte == 0) {
         Error::OnlyNulls
     } else {
@@ -180,8 +183,8 @@ fn begin(mut stream: Stream<'_>) -> Result<Elements<'_>, Error> {
         let text = !start.contains(&0);
         Error::NotDicom { found: kind.map_or(if text { "a text file" } else { UNKNOWN }, |(_, kind)| kind) }
     };
-    let mut elements = Elements::new(stream);
-    let mut first = magic.map(|at| at + 4);
+    let mut elements = LenientReader::new(stream);
+    let mut first = magic.map(|at| at + MAGIC.len());
     for (at, is_usual) in usual {
         // Without the word `DICM` the beginning must look more like an element than other data may by chance.
         let encoding = elements.encoding_at(at as u64).map_err(Error::Read)?;
@@ -192,7 +195,7 @@ fn begin(mut stream: Stream<'_>) -> Result<Elements<'_>, Error> {
 }
 
 /// Begins the data set, and finds out how it is written: plain, or deflated with or without the header of zlib.
-fn data_set<'a>(mut elements: Elements<'a>, values: &Values) -> io::Result<Elements<'a>> {
+fn data_set<'a>(mut elements: LenientReader<'a>, values: &Values) -> io::Result<LenientReader<'a>> {
     if let Some(encoding) = elements.encoding_at(0)? {
         elements.encoding = encoding;
         return Ok(elements);
@@ -200,17 +203,20 @@ fn data_set<'a>(mut elements: Elements<'a>, values: &Values) -> io::Result<Eleme
     for zlib_bytes in [0, 2] {
         let window = elements.stream.peek(WINDOW_BYTES)?;
         let deflated = window.get(zlib_bytes..).unwrap_or_default();
-        let encoding = Elements::new(Stream::inflate(deflated)).encoding_at(0)?;
+        let encoding = LenientReader::new(Stream::inflate(deflated)).encoding_at(0)?;
         if let Some(encoding) = encoding {
             elements.stream.skip(zlib_bytes as u64)?;
-            let mut inflated = Elements::new(Stream::inflate(elements.stream));
+            let mut inflated = LenientReader::new(Stream::inflate(elements.stream));
             inflated.encoding = encoding;
             return Ok(inflated);
         }
     }
     // Nothing that looks like an element: the name of the transfer syntax is all there is.
-    let syntax = values.raw.get(&TRANSFER_SYNTAX).map(|value| printable(value));
-    elements.encoding = Encoding { explicit: syntax.is_none_or(|syntax| syntax != IMPLICIT), big_endian: false };
+    let syntax = values.raw.get(&tags::TRANSFER_SYNTAX_UID).map(|value| printable(value));
+    elements.encoding = Encoding {
+        explicit: syntax.is_none_or(|syntax| syntax != transfer_syntax::IMPLICIT_LITTLE),
+        big_endian: false,
+    };
     Ok(elements)
 }
 
@@ -233,10 +239,10 @@ struct Values {
 
 impl Values {
     /// Reads the file's meta group as long as it goes on; its length is often wrong or missing, and not needed.
-    fn read_meta(&mut self, elements: &mut Elements<'_>) -> io::Result<()> {
+    fn read_meta(&mut self, elements: &mut LenientReader<'_>) -> io::Result<()> {
         elements.encoding = elements.encoding_at(0)?.unwrap_or(elements.encoding);
         while let Some(element) = elements.peek()?.filter(|element| element.tag >> 16 == 2) {
-            if element.undefined() {
+            if element.has_undefined_length() {
                 elements.skip(element)?;
                 continue;
             }
@@ -245,15 +251,17 @@ impl Values {
                 break;
             };
             match element.tag {
-                MEDIA_CLASS => self.is_directory = printable(&value) == MEDIA_DIRECTORY,
-                TRANSFER_SYNTAX => self.keep(element.tag, value),
+                tags::MEDIA_STORAGE_SOP_CLASS_UID => {
+                    self.is_directory = printable(&value) == sop_class::MEDIA_STORAGE_DIRECTORY;
+                }
+                tags::TRANSFER_SYNTAX_UID => self.keep(element.tag, value),
                 _ => {}
             }
         }
         Ok(())
     }
 
-    fn read_data_set(&mut self, elements: &mut Elements<'_>) -> io::Result<()> {
+    fn read_data_set(&mut self, elements: &mut LenientReader<'_>) -> io::Result<()> {
         let (mut before, mut has_pixels) = (0, false);
         while let Some(element) = elements.peek()? {
             // Tags may be out of order: without its key the image would be lost, so the rest is looked through for it. So it is
@@ -261,13 +269,13 @@ impl Values {
             elements.in_doubt |= element.tag < before;
             let complete = self.has_key();
             let missing_bytes = elements.missing(element);
-            has_pixels |= PIXEL_DATA.contains(&element.tag);
+            has_pixels |= tags::is_pixel_data(element.tag);
             if self.only_start && complete && !elements.in_doubt && element.tag > LAST {
                 self.is_enough = true;
                 return Ok(());
             }
             if complete && has_pixels && !elements.in_doubt {
-                self.is_delimited = element.undefined() && !elements.stream.is_inflated;
+                self.is_delimited = element.has_undefined_length() && !elements.stream.is_inflated;
                 if missing_bytes > 0 {
                     self.notes.push(cut_off(missing_bytes));
                 }
@@ -276,10 +284,10 @@ impl Values {
             if complete && !elements.in_doubt && element.tag > LAST && before <= LAST {
                 elements.stream.limit(REST_BYTES_MAX);
             }
-            self.is_directory |= element.tag == DIRECTORY_RECORDS;
+            self.is_directory |= element.tag == tags::DIRECTORY_RECORD_SEQUENCE;
             if !self.read_element(elements, element)? {
                 // Padding and rubbish behind a whole data set do no harm.
-                if complete && (elements.stream.is_limited() || !element.follows(before)) {
+                if complete && (elements.stream.is_limited() || !element.can_follow(before)) {
                     break;
                 }
                 if !self.goes_on_behind(elements, element, missing_bytes)? {
@@ -292,7 +300,7 @@ impl Values {
         if !self.has_key() && (before == 0 || elements.stream.is_inflated) {
             self.damaged_at = Some(elements.stream.position());
         }
-        if !has_pixels && !elements.stream.is_limited() && self.raw.contains_key(&ROWS) {
+        if !has_pixels && !elements.stream.is_limited() && self.raw.contains_key(&tags::ROWS) {
             self.notes.push(
                 "the file has image attributes but no pixel data; obtain a complete copy from its source".to_owned(),
             );
@@ -303,13 +311,13 @@ impl Values {
     /// Judges a file that ends before `element` does. True when its length was wrong: reading goes on at the pixel data.
     fn goes_on_behind(
         &mut self,
-        elements: &mut Elements<'_>,
-        element: Element,
+        elements: &mut LenientReader<'_>,
+        element: ElementHeader,
         missing_bytes: u64,
     ) -> io::Result<bool> {
         let at = elements.stream.position();
         let complete = self.has_key();
-        if complete && !PIXEL_DATA.contains(&element.tag) && elements.find_pixels()? {
+        if complete && !tags::is_pixel_data(element.tag) && elements.find_pixels()? {
             let name = keyword(element.tag);
             self.notes.push(format!(
                 "element {name} is malformed; the elements between it and the pixel data were not parsed"
@@ -325,8 +333,8 @@ impl Values {
     }
 
     /// Keeps or passes over one element; false when the file ends before it does, or holds only nulls from here.
-    fn read_element(&mut self, elements: &mut Elements<'_>, element: Element) -> io::Result<bool> {
-        let wanted = indexed(element.tag).filter(|_| !element.undefined());
+    fn read_element(&mut self, elements: &mut LenientReader<'_>, element: ElementHeader) -> io::Result<bool> {
+        let wanted = indexed(element.tag).filter(|_| !element.has_undefined_length());
         let Some(wanted) = wanted else { return Ok(element.tag != 0 && elements.skip(element)?) };
         let Some(value) = elements.take(element, RAW_BYTES_MAX)? else { return Ok(false) };
         let binary = element.vr.is_none_or(|vr| vr[0] == b'U');
@@ -364,7 +372,7 @@ impl Values {
         if let Some(name) = self.ambiguous {
             notes.push(format!("the {name} occurs more than once with different values; the first value is used"));
         }
-        let declared = self.raw.get(&CHARACTER_SET).map(|value| printable(value)).unwrap_or_default();
+        let declared = self.raw.get(&tags::SPECIFIC_CHARACTER_SET).map(|value| printable(value)).unwrap_or_default();
         let (charset, unknown) = Charset::declared(&declared);
         if let Some(name) = unknown {
             let name: String = name.chars().take(32).collect();

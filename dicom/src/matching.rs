@@ -174,7 +174,7 @@ fn like(pattern: &str, text: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::searched_by_name;
+    use crate::attributes::searched_by_name;
 
     fn accepts(keyword: &str, key: &str, stored: &str) -> bool {
         let attribute = searched_by_name(keyword).expect("known");

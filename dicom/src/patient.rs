@@ -2,16 +2,14 @@
 
 use pacsvault_model::{catalog::command::Attribute, ids::Digest};
 
-const NAME: u32 = 0x0010_0010;
-const ID: u32 = 0x0010_0020;
-const ISSUER: u32 = 0x0010_0021;
+use crate::tags;
 
 /// What people call the patient of an image: `ID`, `ID@ISSUER`, or the name where it has no ID.
 pub fn patient_label(attributes: &[Attribute]) -> String {
     let value =
         |tag: u32| attributes.iter().find(|attribute| attribute.tag == tag).map_or("", |attribute| &attribute.value);
-    let label = match (value(ID), value(ISSUER)) {
-        ("", _) => value(NAME).to_owned(),
+    let label = match (value(tags::PATIENT_ID), value(tags::ISSUER_OF_PATIENT_ID)) {
+        ("", _) => value(tags::PATIENT_NAME).to_owned(),
         (id, "") => id.to_owned(),
         (id, issuer) => format!("{id}@{issuer}"),
     };
@@ -37,7 +35,11 @@ impl Patient {
             let plain: String = letters.collect();
             (!plain.is_empty()).then(|| Digest::of(plain.as_bytes()))
         };
-        let patient = Self { id: value(ID), issuer: value(ISSUER), name: value(NAME) };
+        let patient = Self {
+            id: value(tags::PATIENT_ID),
+            issuer: value(tags::ISSUER_OF_PATIENT_ID),
+            name: value(tags::PATIENT_NAME),
+        };
         (patient.id.is_some() || patient.name.is_some()).then_some(patient)
     }
 

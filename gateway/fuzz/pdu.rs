@@ -4,13 +4,12 @@
 use bytes::{Bytes, BytesMut};
 use futures::executor::block_on;
 use libfuzzer_sys::fuzz_target;
-use pacsvault_gateway::{
-    dataset::{DataSet, IMPLICIT},
-    dimse::{
-        command::{Command, status},
-        pdu::{Event, Incoming, PIECE_BYTES},
-    },
+use pacsvault_dicom::{
+    Encoding,
+    parser::strict,
+    pdu::{Event, Incoming, PIECE_BYTES},
 };
+use pacsvault_gateway::dimse::command::{Command, status};
 
 fuzz_target!(|input: &[u8]| {
     let mut incoming = Incoming::new(input);
@@ -38,9 +37,9 @@ fuzz_target!(|input: &[u8]| {
 });
 
 fn answer(bytes: Bytes) {
-    let Ok(read) = DataSet::whole(&bytes, IMPLICIT) else { return };
+    let Ok(read) = strict::parse(&bytes, Encoding::IMPLICIT_LITTLE) else { return };
     let command = Command(read);
     let answer = command.answer(status::SUCCESS).write(false);
-    let answer = Command(DataSet::whole(&answer.into(), IMPLICIT).expect("our own"));
+    let answer = Command(strict::parse(&answer.into(), Encoding::IMPLICIT_LITTLE).expect("our own"));
     assert_eq!(answer.answers(), Some(command.message()));
 }

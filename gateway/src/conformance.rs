@@ -5,14 +5,18 @@
 
 use std::time::Duration;
 
-use pacsvault_dicom::{COUNTED, INDEXED, Level, Vr};
+use pacsvault_dicom::{
+    COUNTED, INDEXED, Level, Vr,
+    part10::IMPLEMENTATION_CLASS_UID,
+    pdu,
+    sop_class::{RETIRED, STORAGE},
+    transfer_syntax::SYNTAXES,
+};
 
 use crate::{
-    classes::{RETIRED, STORAGE},
     config,
-    dimse::{association, command::status, commitment, connect, pdu, retrieve, server},
+    dimse::{association, command::status, commitment, connect, retrieve, server},
     net::limiter,
-    syntax::SYNTAXES,
 };
 
 const TEMPLATE: &str = include_str!("conformance.md");
@@ -113,7 +117,7 @@ const COMMITMENT_STATUSES: &[StatusRow] = &[
 /// Returns the conformance statement as Markdown.
 pub fn statement() -> String {
     let values = [
-        ("implementation_class_uid", pdu::IMPLEMENTATION.to_owned()),
+        ("implementation_class_uid", IMPLEMENTATION_CLASS_UID.to_owned()),
         ("implementation_version_name", pdu::IMPLEMENTATION_NAME.to_owned()),
         ("max_pdu_received", pdu::PDU_BYTES.to_string()),
         ("max_pdu_sent", association::SENT_BYTES_MAX.to_string()),

@@ -17,9 +17,12 @@ use dicom_pixeldata::{
 use dicom_transfer_syntax_registry::{TransferSyntaxIndex, TransferSyntaxRegistry};
 use flate2::read::DeflateDecoder;
 use futures::{TryStreamExt, stream::BoxStream};
+use pacsvault_dicom::{
+    parser::strict,
+    part10::{FileMeta, locate_data_set},
+    transfer_syntax,
+};
 use tokio::{sync::Semaphore, task::JoinSet};
-
-use crate::{dataset::DataSet, gateway::file_meta, index::file_start, syntax};
 
 /// Largest file that is read as a whole.
 const FILE_BYTES_MAX: u64 = 1 << 30;
@@ -67,22 +70,22 @@ async fn at_work<T: Send + 'static>(
 
 /// Reads a file whose nesting is no danger to the stack.
 fn open(file: Bytes) -> Result<Object, String> {
-    let (mut name, data_at) = file_start(&file).ok_or("the File Meta Information is missing or invalid")?;
+    let (mut name, data_at) = locate_data_set(&file).ok_or("the File Meta Information is missing or invalid")?;
     let mut data = file.slice(data_at..);
-    if name == syntax::DEFLATED {
+    if name == transfer_syntax::DEFLATED {
         let (mut inflater, mut plain) = (DeflateDecoder::new(&data[..]).take(PLACE_BYTES), Vec::new());
         inflater.read_to_end(&mut plain).map_err(|error| format!("cannot inflate the data set: {error}"))?;
         if inflater.limit() == 0 {
             return Err(format!("the inflated data set exceeds the transcoding limit of {} MiB", PLACE_BYTES >> 20));
         }
-        (name, data) = (syntax::EXPLICIT_LITTLE.to_owned(), plain.into());
+        (name, data) = (transfer_syntax::EXPLICIT_LITTLE.to_owned(), plain.into());
     }
-    if !syntax::decodes(&name) {
+    if !transfer_syntax::decodes(&name) {
         return Err(format!("decoding transfer syntax {name} is not supported"));
     }
-    DataSet::check(&data, syntax::form(&name)).map_err(|error| error.to_string())?;
+    strict::validate(&data, transfer_syntax::encoding(&name)).map_err(|error| error.to_string())?;
     // Behind a beginning of our own, so that the library reads what was checked, and in that form.
-    let start = file_meta("0", "0", &name);
+    let start = FileMeta::new("0", "0", &name).encode();
     let options = OpenFileOptions::new().read_preamble(ReadPreamble::Always);
     options
         .from_reader(start.as_slice().chain(&data[..]))
@@ -101,14 +104,15 @@ fn keeps_colours(object: &Object) -> bool {
 
 /// Decodes compressed pixel data, and lets the attributes say what they are then.
 fn decompress(object: &mut Object) -> Result<(), String> {
-    if syntax::is_plain(object.meta().transfer_syntax()) || object.get(tags::PIXEL_DATA).is_none() {
+    if transfer_syntax::is_plain(object.meta().transfer_syntax()) || object.get(tags::PIXEL_DATA).is_none() {
         return Ok(());
     }
     let colours = object.get(tags::PHOTOMETRIC_INTERPRETATION).filter(|_| keeps_colours(object)).cloned();
     let plain = TransferSyntaxRegistry
-        .get(syntax::EXPLICIT_LITTLE)
+        .get(transfer_syntax::EXPLICIT_LITTLE)
         .ok_or("the codec for Explicit VR Little Endian is not available")?;
-    let keeps_planes = syntax::syntax(object.meta().transfer_syntax()).is_some_and(|it| it.frame == syntax::OCTETS);
+    let keeps_planes =
+        transfer_syntax::lookup(object.meta().transfer_syntax()).is_some_and(|it| it.frame == transfer_syntax::OCTETS);
     object.transcode(plain).map_err(|error| format!("cannot decode the pixel data: {error}"))?;
     object.extend(colours);
     if object.get(tags::PLANAR_CONFIGURATION).is_some() && !keeps_planes {

@@ -5,7 +5,7 @@ use std::io;
 use bytes::{Bytes, BytesMut};
 use flate2::{Compression, read::DeflateDecoder, write::DeflateEncoder};
 use futures::{StreamExt, stream, stream::BoxStream};
-use pacsvault_dicom::searched;
+use pacsvault_dicom::{json, parser::strict, part10::locate_data_set, searched, transfer_syntax};
 use pacsvault_model::{
     catalog::command::Attribute,
     ids::{Tenant, Uid},
@@ -13,7 +13,7 @@ use pacsvault_model::{
 use pacsvault_ports::peer::RequestError;
 use serde_json::{Map, Value as Json};
 
-use crate::{dataset::DataSet, gateway::Gateway, index::file_start, json, syntax};
+use crate::gateway::Gateway;
 
 /// The header is looked for when so much is there, then at four times as much.
 const FIRST_LOOK_BYTES: usize = 64 << 10;
@@ -66,9 +66,9 @@ pub async fn corrected(
 
 /// The beginning of a file with a correction in it; `None` when that does not reach to the pixel data, or cannot be read.
 fn rewritten(head: &Bytes, is_whole: bool, correction: &[Attribute]) -> Option<Bytes> {
-    let (name, data_at) = file_start(head)?;
+    let (name, data_at) = locate_data_set(head)?;
     let (meta, data) = (head.slice(..data_at), head.slice(data_at..));
-    if name != syntax::DEFLATED {
+    if name != transfer_syntax::DEFLATED {
         return Some([&meta[..], &data_set(&data, &name, is_whole, correction)?].concat().into());
     }
     if !is_whole {
@@ -91,10 +91,10 @@ fn rewritten(head: &Bytes, is_whole: bool, correction: &[Attribute]) -> Option<B
 }
 
 fn data_set(data: &Bytes, name: &str, is_whole: bool, correction: &[Attribute]) -> Option<Vec<u8>> {
-    let form = syntax::form(name);
-    let read = DataSet::read(data, form);
+    let form = transfer_syntax::encoding(name);
+    let read = strict::parse_until_pixel_data(data, form);
     let rest_at = match read.pixels {
-        Some((.., at)) => usize::try_from(at).ok()? - if form.explicit { 12 } else { 8 },
+        Some(pixels) => usize::try_from(pixels.value_offset).ok()? - if form.explicit { 12 } else { 8 },
         None if is_whole && read.error.is_none() => data.len(),
         None => return None,
     };
@@ -115,39 +115,35 @@ pub fn metadata(text: &str, correction: &[Attribute]) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::{
-        dataset::{EXPLICIT, Form},
-        gateway::file_meta,
-    };
+    use pacsvault_dicom::{Encoding, dataset::DataSet, part10::FileMeta, tags};
 
-    const NAME: u32 = 0x0010_0010;
+    use super::*;
 
     #[tokio::test]
     async fn only_what_was_corrected_changes() {
-        for (name, big_endian) in [(syntax::EXPLICIT_LITTLE, false), (syntax::EXPLICIT_BIG, true)] {
+        for (name, big_endian) in [(transfer_syntax::EXPLICIT_LITTLE, false), (transfer_syntax::EXPLICIT_BIG, true)] {
             let mut image = DataSet::default();
             image.push_text(0x0008_0005, "ISO_IR 100", "");
             image.push_text(0x0008_1030, "Schädel", "ISO_IR 100");
-            image.push_text(NAME, "Wrong^One", "");
+            image.push_text(tags::PATIENT_NAME, "Wrong^One", "");
             image.push_u16(0x0028_0010, 512);
-            let form = Form { big_endian, ..EXPLICIT };
+            let form = Encoding { big_endian, ..Encoding::EXPLICIT_LITTLE };
             let pixels: [u8; 16] = if big_endian {
                 [0x7f, 0xe0, 0, 0x10, b'O', b'W', 0, 0, 0, 0, 0, 4, 9, 8, 7, 6]
             } else {
                 [0xe0, 0x7f, 0x10, 0, b'O', b'W', 0, 0, 4, 0, 0, 0, 9, 8, 7, 6]
             };
-            let file = [file_meta("1.2", "1.3", name), image.write(form), pixels.to_vec()].concat();
-            let right = Attribute { tag: NAME, value: "Yamada^Tarou=山田^太郎".to_owned() };
+            let file = [FileMeta::new("1.2", "1.3", name).encode(), image.write(form), pixels.to_vec()].concat();
+            let right = Attribute { tag: tags::PATIENT_NAME, value: "Yamada^Tarou=山田^太郎".to_owned() };
             let pieces: Vec<_> = file.chunks(50).map(|piece| Ok(Bytes::copy_from_slice(piece))).collect();
             let new = corrected(stream::iter(pieces).boxed(), std::slice::from_ref(&right)).await.expect("sound");
             let new: Vec<Bytes> = new.map(|piece| piece.expect("whole")).collect().await;
             let new = Bytes::from(new.concat());
             assert!(new.ends_with(&pixels));
-            let (_, data_at) = file_start(&new).expect("a file");
-            let read = DataSet::read(&new.slice(data_at..), form).data_set;
-            let text = |tag| read.charset().decode(read.bytes(tag), tag == NAME).0;
-            assert_eq!((text(NAME).trim_end(), text(0x0008_1030).trim_end()), (&*right.value, "Schädel"));
+            let (_, data_at) = locate_data_set(&new).expect("a file");
+            let read = strict::parse_until_pixel_data(&new.slice(data_at..), form).data_set;
+            let text = |tag| read.charset().decode(read.bytes(tag), tag == tags::PATIENT_NAME).0;
+            assert_eq!((text(tags::PATIENT_NAME).trim_end(), text(0x0008_1030).trim_end()), (&*right.value, "Schädel"));
             assert_eq!(read.u16(0x0028_0010, form), Some(512));
         }
     }

@@ -7,7 +7,7 @@ use std::{
 };
 
 use pacsvault_client::{Client, PutOutput};
-use pacsvault_dicom::Header;
+use pacsvault_dicom::{Header, tags};
 use pacsvault_model::{
     catalog::command::Attribute,
     ids::{Tenant, Uid},
@@ -26,7 +26,6 @@ use crate::{
 const STUDIES_COMPARED_MAX: usize = 100_000;
 /// How long an upload waits to hear that it is in vain.
 const ASKED_WITHIN: Duration = Duration::from_secs(3);
-const STUDY: u32 = 0x0020_000d;
 
 /// One gateway process.
 pub struct Gateway {
@@ -107,7 +106,7 @@ impl Gateway {
 
     /// Looks whether a study has images of two patients, and tells it once.
     async fn compare_patients(&self, tenant: &Tenant, study: &Uid) {
-        let wanted = vec![Attribute { tag: STUDY, value: study.to_string() }];
+        let wanted = vec![Attribute { tag: tags::STUDY_INSTANCE_UID, value: study.to_string() }];
         let Ok(found) = self.find(tenant, FindLevel::Study, wanted, 2).await else { return };
         if found.rows.len() < 2 {
             return;
@@ -156,22 +155,4 @@ pub fn question(tenant: &Tenant, level: FindLevel, wanted: Vec<Attribute>, rows_
 /// The value of an attribute; empty when it is not there.
 pub fn value(attributes: &[Attribute], tag: u32) -> &str {
     attributes.iter().find(|attribute| attribute.tag == tag).map_or("", |attribute| &attribute.value)
-}
-
-/// Beginning of a file with a data set that came without one (`SPEC: PS3.10 §7.1`). The same data set always gets the same, so that an image
-/// that is sent again is known again.
-pub fn file_meta(class: &str, instance: &str, syntax: &str) -> Vec<u8> {
-    let mut group = vec![2, 0, 1, 0, b'O', b'B', 0, 0, 2, 0, 0, 0, 0, 1];
-    for (element, text) in [(0x02, class), (0x03, instance), (0x10, syntax), (0x12, crate::dimse::pdu::IMPLEMENTATION)]
-    {
-        let mut value = text.as_bytes().to_vec();
-        if !value.len().is_multiple_of(2) {
-            value.push(0);
-        }
-        group.extend([2, 0, element, 0, b'U', b'I']);
-        group.extend(u16::try_from(value.len()).unwrap_or(u16::MAX).to_le_bytes());
-        group.extend(value);
-    }
-    let length = u32::try_from(group.len()).unwrap_or(u32::MAX).to_le_bytes();
-    [&[0; 128], &b"DICM"[..], &[2, 0, 0, 0, b'U', b'L', 4, 0], &length, &group].concat()
 }

@@ -7,7 +7,7 @@
 //! something or be gone, and never tells anything wrong. Memory for what is still to be written has a bound.
 
 use std::{
-    collections::{BTreeMap, HashMap, HashSet},
+    collections::{BTreeMap, HashMap},
     io::{Read, Write},
     sync::{Arc, Mutex, PoisonError},
     time::Duration,
@@ -18,6 +18,15 @@ use flate2::{Compression, read::GzDecoder, write::GzEncoder};
 use futures::{StreamExt, TryStreamExt, stream};
 use pacsvault_client::{Client, Source};
 use pacsvault_coordinator::{GetQuery, PutHeader};
+use pacsvault_dicom::{
+    json,
+    parser::{
+        fragments::{FragmentScanner, Frame, ITEMS_MAX},
+        strict::{self, PixelDataHeader},
+    },
+    part10::locate_data_set,
+    tags, transfer_syntax,
+};
 use pacsvault_model::{
     catalog::CommittedVersion,
     documents::SERIES_INDEX,
@@ -27,7 +36,7 @@ use pacsvault_ports::peer::{Class, ErrorCode, Freshness, RequestError};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value as Json, value::RawValue};
 
-use crate::{convert::HALF_COLOURS, dataset::DataSet, json, syntax};
+use crate::convert::HALF_COLOURS;
 
 /// Changes whenever the same image gets another entry: older ones are made anew.
 const FORM: u32 = 3;
@@ -41,9 +50,6 @@ const WAITING_BYTES_MAX: usize = 256 << 20;
 const KNOWN_BYTES_MAX: usize = 256 << 20;
 /// A series is written when nothing more has come for so long.
 pub const QUIET: Duration = Duration::from_secs(3);
-
-/// Where a frame lies in the stored file: in one piece, or in several.
-pub type Frame = Vec<(u64, u64)>;
 
 /// What is known of an image.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -74,102 +80,6 @@ impl Entry {
     }
 }
 
-/// Pieces of pixel data that are kept, frames too, and bytes of the table of frames: enough for a million.
-const ITEMS_MAX: usize = 1 << 20;
-const TABLE_BYTES_MAX: u64 = 4 << 20;
-
-/// Finds the frames of encapsulated pixel data while their bytes pass.
-#[derive(Debug)]
-struct Frames {
-    /// Where the next byte stands.
-    at: u64,
-    /// Bytes to come of the item at hand.
-    left: u64,
-    header: Vec<u8>,
-    /// Begin and length of each item, and its first two bytes.
-    items: Vec<(u64, u64, [u8; 2])>,
-    /// Content of the first item: offsets of frames.
-    table: Vec<u8>,
-    ended: bool,
-    /// It has more pieces than are kept: nothing is known of it.
-    gave_up: bool,
-}
-
-impl Frames {
-    /// For a value that begins at byte `at` of the file.
-    fn new(at: u64) -> Self {
-        Self { at, left: 0, header: Vec::new(), items: Vec::new(), table: Vec::new(), ended: false, gave_up: false }
-    }
-
-    fn pass(&mut self, mut bytes: &[u8]) {
-        while !bytes.is_empty() && !self.ended {
-            let taken = if self.left > 0 { self.pass_value(bytes) } else { self.pass_header(bytes) };
-            bytes = &bytes[taken..];
-            self.at += taken as u64;
-        }
-    }
-
-    fn pass_value(&mut self, bytes: &[u8]) -> usize {
-        let taken = usize::try_from(self.left).unwrap_or(usize::MAX).min(bytes.len());
-        let is_table = self.items.len() == 1;
-        if let Some((_, length, first)) = self.items.last_mut() {
-            let passed = *length - self.left;
-            for (place, byte) in first.iter_mut().skip(usize::try_from(passed).unwrap_or(2)).zip(bytes) {
-                *place = *byte;
-            }
-        }
-        if is_table && !self.gave_up {
-            self.table.extend_from_slice(&bytes[..taken]);
-        }
-        self.left -= taken as u64;
-        taken
-    }
-
-    fn pass_header(&mut self, bytes: &[u8]) -> usize {
-        let taken = bytes.len().min(8 - self.header.len());
-        self.header.extend_from_slice(&bytes[..taken]);
-        if let Some([a, b, c, d, e, f, g, h]) = self.header.first_chunk::<8>().copied() {
-            self.header.clear();
-            self.ended = [a, b, c, d] != [0xfe, 0xff, 0, 0xe0];
-            self.left = u64::from(u32::from_le_bytes([e, f, g, h]));
-            if !self.ended {
-                self.items.push((self.at + taken as u64, self.left, [0; 2]));
-                if self.items.len() > ITEMS_MAX || (self.items.len() == 1 && self.left > TABLE_BYTES_MAX) {
-                    (self.gave_up, self.ended) = (true, true);
-                    self.items = Vec::new();
-                }
-            }
-        }
-        taken
-    }
-
-    /// The frames, if there are `count` of them.
-    fn found(self, count: usize) -> Vec<Frame> {
-        let Some(((table_at, table_length, _), items)) = self.items.split_first() else { return Vec::new() };
-        let piece = |(at, length, _): &(u64, u64, [u8; 2])| (*at, *length);
-        if items.len() == count {
-            return items.iter().map(|item| vec![piece(item)]).collect();
-        }
-        if count == 1 {
-            return vec![items.iter().map(piece).collect()];
-        }
-        let first = table_at + table_length + 8;
-        let offset = |bytes: &[u8]| u64::from(u32::from_le_bytes([bytes[0], bytes[1], bytes[2], bytes[3]]));
-        let starts: HashSet<u64> = self.table.chunks_exact(4).map(|bytes| first + offset(bytes)).collect();
-        let mut frames: Vec<Frame> = Vec::new();
-        for item in items {
-            // Without a table a frame begins where a picture does (JPEG and JPEG 2000 begin so).
-            let begins =
-                if starts.len() == count { starts.contains(&item.0) } else { matches!(item.2, [0xff, 0xd8 | 0x4f]) };
-            if frames.is_empty() || begins {
-                frames.push(Vec::new());
-            }
-            frames.last_mut().into_iter().for_each(|frame| frame.push(piece(item)));
-        }
-        if frames.len() == count { frames } else { Vec::new() }
-    }
-}
-
 /// Longest header that is kept while an image passes.
 const KEPT_BYTES_MAX: usize = 16 << 20;
 
@@ -181,7 +91,7 @@ pub struct Watcher {
     /// Bytes at which the header is looked at next.
     next: usize,
     metadata: serde_json::Map<String, Json>,
-    frames: Option<Frames>,
+    frames: Option<FragmentScanner>,
     /// Pixel data of known length: where, and how long.
     plain: Option<(u64, u64)>,
     /// Header and pixel data were told apart.
@@ -215,7 +125,7 @@ impl Watcher {
             return;
         }
         self.head.extend_from_slice(bytes);
-        if self.head.len() >= self.next && self.syntax != syntax::DEFLATED {
+        if self.head.len() >= self.next && self.syntax != transfer_syntax::DEFLATED {
             self.look(false);
             self.next = self.head.len() * 4;
         }
@@ -224,8 +134,8 @@ impl Watcher {
     /// Looks for the pixel data; at the `end` of the file there are none when they were not found.
     fn look(&mut self, end: bool) {
         let head = Bytes::from(std::mem::take(&mut self.head));
-        let form = syntax::form(&self.syntax);
-        let data = if self.syntax == syntax::DEFLATED {
+        let form = transfer_syntax::encoding(&self.syntax);
+        let data = if self.syntax == transfer_syntax::DEFLATED {
             let mut plain = Vec::new();
             let deflated = head.get(self.data_at..).unwrap_or_default();
             let inflater = flate2::read::DeflateDecoder::new(deflated);
@@ -235,22 +145,22 @@ impl Watcher {
         } else {
             head.slice(self.data_at.min(head.len())..)
         };
-        let read = DataSet::read(&data, form);
+        let read = strict::parse_until_pixel_data(&data, form);
         if read.pixels.is_some() || end {
             self.metadata = json::data_set(&read.data_set, form);
             self.is_known = true;
         }
-        if let Some((tag, vr, length, at)) = read.pixels {
+        if let Some(PixelDataHeader { tag, vr, length, value_offset: at }) = read.pixels {
             let (name, value) = json::pixels(tag, vr);
             self.metadata.insert(name, value);
             let file_at = self.data_at as u64 + at;
             self.pixels_at = file_at - if form.explicit { 12 } else { 8 };
             match length {
                 // Their frames cannot be given out as they lie there.
-                _ if [syntax::DEFLATED, syntax::EXPLICIT_BIG].contains(&self.syntax.as_str()) => {}
+                _ if [transfer_syntax::DEFLATED, transfer_syntax::EXPLICIT_BIG].contains(&self.syntax.as_str()) => {}
                 Some(length) => self.plain = Some((file_at, u64::from(length))),
                 None => {
-                    let mut frames = Frames::new(file_at);
+                    let mut frames = FragmentScanner::new(file_at);
                     frames.pass(data.get(usize::try_from(at).unwrap_or(usize::MAX)..).unwrap_or_default());
                     self.frames = Some(frames);
                 }
@@ -264,7 +174,7 @@ impl Watcher {
     /// Whether a file of `size_bytes`, which has passed, ends before its pixel data do.
     pub fn is_cut_off(&self, size_bytes: u64) -> bool {
         self.plain.is_some_and(|(at, length)| at + length > size_bytes)
-            || self.frames.as_ref().is_some_and(|frames| !frames.ended)
+            || self.frames.as_ref().is_some_and(|frames| !frames.has_ended())
     }
 
     /// The entry of a file of `size_bytes`; `None` when its header is too long.
@@ -275,15 +185,16 @@ impl Watcher {
             }
             self.look(true);
         }
-        let value = |tag: &str| self.metadata.get(tag)?["Value"][0].as_u64();
-        let count = usize::try_from(value("00280008").unwrap_or(1)).unwrap_or(1).max(1);
+        let value = |tag: u32| self.metadata.get(&json::name(tag))?["Value"][0].as_u64();
+        let count = usize::try_from(value(tags::NUMBER_OF_FRAMES).unwrap_or(1)).unwrap_or(1).max(1);
         let frames = match (self.frames.take(), self.plain) {
-            (Some(frames), _) => (frames.ended && !frames.gave_up).then(|| frames.found(count)),
+            (Some(frames), _) => frames.finish(count),
             (None, Some((at, length))) => {
                 // Two pixels share their colours there (`SPEC: PS3.3 §C.7.6.3.1.2`).
-                let is_halved = self.metadata.get("00280004").is_some_and(|it| it["Value"][0] == HALF_COLOURS);
-                let samples = if is_halved { Some(2) } else { value("00280002").or(Some(1)) };
-                let factors = [value("00280010"), value("00280011"), samples, value("00280100")];
+                let photometric = self.metadata.get(&json::name(tags::PHOTOMETRIC_INTERPRETATION));
+                let is_halved = photometric.is_some_and(|it| it["Value"][0] == HALF_COLOURS);
+                let samples = if is_halved { Some(2) } else { value(tags::SAMPLES_PER_PIXEL).or(Some(1)) };
+                let factors = [value(tags::ROWS), value(tags::COLUMNS), samples, value(tags::BITS_ALLOCATED)];
                 let bits = factors.into_iter().try_fold(1_u64, |bits, factor| bits.checked_mul(factor?));
                 let bytes = bits.filter(|bits| *bits > 0 && bits % 8 == 0).map(|bits| bits / 8);
                 let bytes = bytes.filter(|bytes| bytes.checked_mul(count as u64).is_some_and(|all| all <= length));
@@ -531,7 +442,7 @@ impl Index {
             };
             let head = self.client.get(query).await?.bytes().await?;
             let (syntax, data_at) =
-                file_start(&head).ok_or_else(|| not_dicom("the File Meta Information is missing or invalid"))?;
+                locate_data_set(&head).ok_or_else(|| not_dicom("the File Meta Information is missing or invalid"))?;
             let mut watcher = Watcher::new(&syntax, data_at);
             watcher.pass(&head);
             if is_whole || watcher.is_known {
@@ -569,40 +480,11 @@ impl Index {
     }
 }
 
-/// Transfer syntax of a file, and where its data set begins.
-pub fn file_start(head: &[u8]) -> Option<(String, usize)> {
-    if head.get(128..132) != Some(b"DICM") {
-        return None;
-    }
-    let meta = head.get(132..)?;
-    let mut at = 0;
-    let mut syntax = None;
-    // Elements of group 2 are written with their representation, always.
-    while let Some([2, 0, element, 0, vr @ .., short_low, short_high]) = meta.get(at..at + 8) {
-        let long = matches!(vr, b"OB" | b"UN" | b"OW" | b"UT" | b"UC" | b"UR");
-        let (skip, length) = if long {
-            let bytes = meta.get(at + 8..at + 12)?;
-            (12, u32::from_le_bytes([bytes[0], bytes[1], bytes[2], bytes[3]]))
-        } else {
-            (8, u32::from(u16::from_le_bytes([*short_low, *short_high])))
-        };
-        let length = usize::try_from(length).ok()?;
-        let value = meta.get(at + skip..at + skip + length)?;
-        if *element == 0x10 {
-            syntax = Some(String::from_utf8_lossy(value).trim_matches(['\0', ' ']).to_owned());
-        }
-        at += skip + length;
-    }
-    Some((syntax?, 132 + at))
-}
-
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use pacsvault_dicom::{Encoding, dataset::DataSet};
 
-    fn item(bytes: &[u8]) -> Vec<u8> {
-        [&[0xfe, 0xff, 0, 0xe0], &u32::try_from(bytes.len()).expect("short").to_le_bytes()[..], bytes].concat()
-    }
+    use super::*;
 
     #[test]
     fn numbers_that_lie_cost_nothing() {
@@ -613,28 +495,11 @@ mod tests {
             image.push_u16(0x0028_0011, 1);
             image.push_u16(0x0028_0100, 8);
             let pixels = [0xe0, 0x7f, 0x10, 0, b'O', b'B', 0, 0, 0xfe, 0xff, 0xff, 0xff, 1];
-            let mut watcher = Watcher::new(syntax::EXPLICIT_LITTLE, 0);
-            let file = [&image.write(crate::dataset::EXPLICIT)[..], &pixels].concat();
+            let mut watcher = Watcher::new(transfer_syntax::EXPLICIT_LITTLE, 0);
+            let file = [&image.write(Encoding::EXPLICIT_LITTLE)[..], &pixels].concat();
             watcher.pass(&file);
             let entry = watcher.end(&"1.2".parse().expect("a UID"), String::new(), file.len() as u64).expect("short");
             assert_eq!(entry.frames, Some(Vec::new()));
-        }
-    }
-
-    #[test]
-    fn frames_are_found_however_their_bytes_come() {
-        let end = [0xfe, 0xff, 0xdd, 0xe0, 0, 0, 0, 0];
-        let table: Vec<u8> = [0_u32, 8 + 4 + 8 + 6].iter().flat_map(|offset| offset.to_le_bytes()).collect();
-        let pictures = [item(&[0xff, 0xd8, 1, 2]), item(&[3; 6]), item(&[0xff, 0xd8])].concat();
-        for first in [item(&table), item(&[])] {
-            let bytes = [&first[..], &pictures, &end, b"rest"].concat();
-            let base = 1_000 + first.len() as u64;
-            for step in 1..bytes.len() {
-                let mut frames = Frames::new(1_000);
-                bytes.chunks(step).for_each(|chunk| frames.pass(chunk));
-                let expected = vec![vec![(base + 8, 4), (base + 20, 6)], vec![(base + 34, 2)]];
-                assert_eq!(frames.found(2), expected, "in steps of {step}");
-            }
         }
     }
 }

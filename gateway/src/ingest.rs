@@ -9,7 +9,11 @@ use bytes::{Bytes, BytesMut};
 use futures::{Stream, StreamExt, stream};
 use pacsvault_client::{PutOutput, Source};
 use pacsvault_coordinator::PutHeader;
-use pacsvault_dicom::{Header, read, read_start};
+use pacsvault_dicom::{
+    Header,
+    part10::{locate_data_set, missing_prefix},
+    read, read_start, tags,
+};
 use pacsvault_model::ids::Uid;
 use pacsvault_ports::peer::RequestError;
 use tokio::{
@@ -19,9 +23,8 @@ use tokio::{
 
 use crate::{
     config::Peer,
-    gateway::{Gateway, file_meta, value},
-    index::{Watcher, file_start},
-    syntax::{EXPLICIT_BIG, EXPLICIT_LITTLE, IMPLICIT_LITTLE},
+    gateway::{Gateway, value},
+    index::Watcher,
 };
 
 /// The header is looked for when so much is there, then at four times as much: most have some kilobytes, and pixel data follow.
@@ -34,8 +37,6 @@ const LONG_HEADER_BYTES: usize = 1 << 20;
 static LONG_HEADERS: Semaphore = Semaphore::const_new(8);
 /// So long for one of them, with its wait: the longest at 5 Mbit/s.
 const LONG_HEADER_WITHIN: Duration = Duration::from_secs(120);
-
-const CLASS: u32 = 0x0008_0016;
 
 /// An image that was stored.
 #[derive(Debug)]
@@ -70,21 +71,6 @@ impl Refusal {
             Self::OtherStudy(header) | Self::Vault(header, _) => Some(header),
             Self::Unreadable(_) | Self::Broken(_) => None,
         }
-    }
-}
-
-/// What a data set lacks in front to be a file (`SPEC: PS3.10 §7.1`): some programs send it without its preamble, or alone.
-fn missing_start(start: &[u8], header: &Header) -> Vec<u8> {
-    let alone = |syntax| file_meta(value(&header.attributes, CLASS), header.instance.as_str(), syntax);
-    match start {
-        // Its preamble may hold anything, also what looks like an element.
-        _ if start.get(128..132) == Some(b"DICM") => Vec::new(),
-        [b'D', b'I', b'C', b'M', ..] => vec![0; 128],
-        [2, 0, ..] => [&[0; 128], &b"DICM"[..]].concat(),
-        [8, 0, _, _, b'A'..=b'Z', b'A'..=b'Z', ..] => alone(EXPLICIT_LITTLE),
-        [8, 0, ..] => alone(IMPLICIT_LITTLE),
-        [0, 8, ..] => alone(EXPLICIT_BIG),
-        _ => Vec::new(),
     }
 }
 
@@ -142,14 +128,14 @@ impl Gateway {
         if sender.study.is_some_and(|study| study != header.study) {
             return Err(Refusal::OtherStudy(Box::new(header)));
         }
-        let missing = missing_start(&start, &header);
+        let missing = missing_prefix(&start, value(&header.attributes, tags::SOP_CLASS_UID), header.instance.as_str());
         if !missing.is_empty() {
             start = [&missing[..], &start].concat().as_slice().into();
         }
         let mut put = PutHeader::new(header.key(&sender.peer.tenant), "application/dicom");
         put.attributes.clone_from(&header.attributes);
         put.profile.clone_from(&sender.peer.profile);
-        let watcher = file_start(&start).map(|(syntax, data_at)| Watcher::new(&syntax, data_at));
+        let watcher = locate_data_set(&start).map(|(syntax, data_at)| Watcher::new(&syntax, data_at));
         let watcher = Arc::new(Mutex::new(watcher));
         let seen = watcher.clone();
         let start = start.freeze();
@@ -175,40 +161,5 @@ impl Gateway {
         }
         self.note_stored(sender.peer, &header, &acked);
         Ok(Ingested { header, acked })
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::dataset::{DataSet, EXPLICIT, Form, IMPLICIT};
-
-    #[test]
-    fn data_sets_become_files_and_files_stay_as_they_are() {
-        let mut image = DataSet::default();
-        for (tag, uid) in
-            [(CLASS, "1.2.840.10008.5.1.4.1.1.2"), (0x0008_0018, "1.4"), (0x0020_000d, "1.2"), (0x0020_000e, "1.3")]
-        {
-            image.push_text(tag, uid, "");
-        }
-        for (syntax, form) in [
-            (EXPLICIT_LITTLE, EXPLICIT),
-            (IMPLICIT_LITTLE, IMPLICIT),
-            (EXPLICIT_BIG, Form { explicit: true, big_endian: true }),
-        ] {
-            let mut file = [file_meta("1.2.840.10008.5.1.4.1.1.2", "1.4", syntax), image.write(form)].concat();
-            let header = read(&file[..], file.len() as u64).expect("a file");
-            let data_at = file_start(&file).expect("a file").1;
-            for from in [128, 132, data_at] {
-                assert_eq!(
-                    [&missing_start(&file[from..], &header)[..], &file[from..]].concat(),
-                    file,
-                    "{syntax} from {from}"
-                );
-            }
-            // A preamble that begins as a data set does.
-            file[..2].copy_from_slice(&[8, 0]);
-            assert_eq!(missing_start(&file, &header), b"");
-        }
     }
 }

@@ -14,19 +14,15 @@
 //! can stop. It reports an instance as stored or committed only after the cluster has confirmed it. Data is stored
 //! exactly as it was received. One peer never waits for another.
 
-pub mod classes;
 pub mod config;
 pub mod conformance;
 pub mod convert;
 pub mod correct;
-pub mod dataset;
 pub mod dicomweb;
 pub mod dimse;
 pub mod gateway;
 pub mod index;
 pub mod ingest;
-pub mod json;
 pub mod monitoring;
 pub mod net;
 pub mod s3;
-pub mod syntax;

@@ -14,7 +14,7 @@ use pacsvault_model::{
 use sha2::{Digest as _, Sha256};
 
 use crate::{
-    Error, Flaw,
+    error::{Error, Flaw},
     folder::{Folder, check_path},
 };
 

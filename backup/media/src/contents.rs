@@ -8,8 +8,8 @@ use pacsvault_model::{
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    Error, Flaw,
     bag::{CONTENTS, IMAGES, OTHERS, PAYLOAD, RECEIPTS},
+    error::{Error, Flaw},
     folder::check_path,
 };
 

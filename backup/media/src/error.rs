@@ -39,7 +39,7 @@ pub enum Error {
     /// The folder for a new medium holds something. Nothing was touched.
     #[error("the directory is not empty")]
     NotEmpty,
-    /// More was added than [`crate::Writer::fitting`] allows.
+    /// More was added than `Writer::fitting` allows.
     #[error("the medium is full")]
     Full,
 }

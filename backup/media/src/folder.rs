@@ -15,7 +15,7 @@ use rustix::{
     io::Errno,
 };
 
-use crate::{Error, Flaw};
+use crate::error::{Error, Flaw};
 
 /// Most names in a path, and most bytes of one. Exports need 5 and 22.
 const DEPTH_MAX: usize = 8;

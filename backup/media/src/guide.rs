@@ -3,7 +3,7 @@
 use pacsvault_dicom::keyword;
 use pacsvault_model::{catalog::command::Attribute, ids::Date};
 
-use crate::Label;
+use crate::bag::Label;
 
 /// What stands above the corrections.
 pub const CORRECTED: &str = "\

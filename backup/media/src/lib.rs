@@ -17,12 +17,10 @@
 
 mod bag;
 mod contents;
-mod dicomdir;
 mod error;
 mod folder;
 mod guide;
 mod medium;
-mod records;
 pub mod register;
 mod writer;
 

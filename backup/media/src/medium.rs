@@ -22,11 +22,12 @@ use pacsvault_model::{
 use sha2::{Digest as _, Sha256};
 
 use crate::{
-    Entry, Error, Flaw, Label,
     bag::{
-        CA, CONTENTS, CORRECTIONS, DECLARATION, DECLARED, DIRECTORY, FILES_MAX, GUIDE, INFO, LIST_BYTES_MAX, MANIFEST,
-        Manifest, PAYLOAD, RECEIPT_BYTES_MAX, TAG_MANIFEST, TOP_DIRECTORY, read_lines, read_manifest, sha256,
+        CA, CONTENTS, CORRECTIONS, DECLARATION, DECLARED, DIRECTORY, FILES_MAX, GUIDE, INFO, LIST_BYTES_MAX, Label,
+        MANIFEST, Manifest, PAYLOAD, RECEIPT_BYTES_MAX, TAG_MANIFEST, TOP_DIRECTORY, read_lines, read_manifest, sha256,
     },
+    contents::Entry,
+    error::{Error, Flaw},
     folder::{Folder, folders_of},
 };
 

@@ -5,7 +5,11 @@
 
 use pacsvault_model::{catalog::govern::report::Kind, ids::Digest, wire::v1};
 
-use crate::{Error, Flaw, Medium, bag::TAG_MANIFEST};
+use crate::{
+    bag::TAG_MANIFEST,
+    error::{Error, Flaw},
+    medium::Medium,
+};
 
 /// Before the fingerprint.
 const MARK: &str = "sha256:";

@@ -13,7 +13,9 @@ use std::{
 use pacsvault_dicom::{
     Beginning,
     correction::for_image,
-    excerpt::{Value, excerpt},
+    dicomdir::{Directory, Listed, RECORDS_BYTES_MAX, RecordType, condense, missing_header},
+    excerpt::{Key, Value, excerpt},
+    tags,
 };
 use pacsvault_files::{Taken, sync_folder_of};
 use pacsvault_model::{
@@ -24,17 +26,15 @@ use pacsvault_ports::crash;
 use sha2::{Digest as _, Sha256};
 
 use crate::{
-    Entry, Error, Flaw, Label,
     bag::{
         CA, CONTENTS, CORRECTIONS, DECLARATION, DECLARED, DIRECTORY, FILES_MAX, GUIDE, IMAGES, INFO, LINE_BYTES_MAX,
-        LIST_BYTES_MAX, MANIFEST, Manifest, OTHERS, PAYLOAD, RECEIPT_BYTES_MAX, RECEIPTS, TAG_MANIFEST, TOP_DIRECTORY,
-        manifest_text, sha256,
+        LIST_BYTES_MAX, Label, MANIFEST, Manifest, OTHERS, PAYLOAD, RECEIPT_BYTES_MAX, RECEIPTS, TAG_MANIFEST,
+        TOP_DIRECTORY, manifest_text, sha256,
     },
-    contents::ADDED_BYTES_MAX,
-    dicomdir::{Directory, Listed, RECORDS_BYTES_MAX, missing_header},
+    contents::{ADDED_BYTES_MAX, Entry},
+    error::{Error, Flaw},
     folder::{OF_SYSTEMS, folders_of},
     guide::{CORRECTED, corrections, guide},
-    records::{CLASS, INSTANCE, Kind, condense},
 };
 
 /// The unit in which ext4, NTFS and FAT32 of up to 8 GB give out room. Optical discs take half.
@@ -94,7 +94,7 @@ impl Item {
     }
 
     fn sequences_bytes_max(&self) -> u64 {
-        let may_be_long = Kind::of(self.said(CLASS.tag)).has_sequences();
+        let may_be_long = RecordType::of(self.said(tags::SOP_CLASS_UID)).has_sequences();
         BLOCK_BYTES + if may_be_long { self.size_bytes.saturating_mul(2).min(SEQUENCES_BYTES_MAX) } else { 0 }
     }
 
@@ -441,9 +441,10 @@ impl Adding<'_> {
     fn image(&self) -> Option<(String, Beginning)> {
         let instance = self.item.key.instance()?;
         let start = &self.start[..self.start.len().min(START_BYTES)];
-        let (beginning, mut values) = excerpt(start, self.item.size_bytes, &[CLASS, INSTANCE]).ok()?;
-        let Value::Text(class) = values.remove(&CLASS.tag)? else { return None };
-        let is_it = values.get(&INSTANCE.tag) == Some(&Value::Text(instance.to_string()));
+        let keys = [tags::SOP_CLASS_UID, tags::SOP_INSTANCE_UID].map(|tag| Key { tag, inside: &[] });
+        let (beginning, mut values) = excerpt(start, self.item.size_bytes, &keys).ok()?;
+        let Value::Text(class) = values.remove(&tags::SOP_CLASS_UID)? else { return None };
+        let is_it = values.get(&tags::SOP_INSTANCE_UID) == Some(&Value::Text(instance.to_string()));
         (is_it && class.len().max(beginning.syntax.len()) <= UID_BYTES_MAX).then_some((class, beginning))
     }
 }
@@ -451,7 +452,7 @@ impl Adding<'_> {
 /// Enters a file that was written into the DICOMDIR; answers the bytes that this takes.
 fn list(writer: &mut Writer, item: &Item, entry: &Entry, (class, syntax): (&str, &str)) -> Result<u64, Error> {
     let file = File::open(writer.dir.join(&entry.path)).map_err(Error::reading(&entry.path))?;
-    let mut values = match excerpt(file, entry.added_bytes + entry.size_bytes, &Kind::of(class).wanted()) {
+    let mut values = match excerpt(file, entry.added_bytes + entry.size_bytes, &RecordType::of(class).wanted()) {
         Ok((_, values)) => values,
         Err(pacsvault_dicom::Error::Read(error)) => return Err(Error::reading(&entry.path)(error)),
         Err(_) => return Err(Flaw::Digest.at(&entry.path)),

@@ -17,6 +17,11 @@ use pacsvault_coordinator::GetQuery;
 use pacsvault_dicom::{
     Patient,
     correction::{correct, for_image},
+    json::BULK,
+    parser::fragments::Frame,
+    part10::FileMeta,
+    tags,
+    transfer_syntax::{self, OCTETS},
 };
 use pacsvault_model::{
     catalog::{CommittedVersion, command::Attribute},
@@ -34,15 +39,10 @@ use super::{
 use crate::{
     convert::{self, Look},
     correct::{self, corrected},
-    gateway::{file_meta, value},
-    index::{Entry, Frame, attempt_of},
-    json::BULK,
-    syntax::{self, OCTETS, syntax},
+    gateway::value,
+    index::{Entry, attempt_of},
 };
 
-const SYNTAX: u32 = 0x0002_0010;
-const CLASS: u32 = 0x0008_0016;
-const FRAME_COUNT: u32 = 0x0028_0008;
 const DICOM: &str = "application/dicom";
 /// Images that are read ahead of the one that goes out.
 pub const AHEAD: usize = 3;
@@ -153,7 +153,7 @@ pub async fn file_part(
     wanted: Option<String>,
     correction: Vec<Attribute>,
 ) -> Result<Part, Failure> {
-    let stored = value(sealed.attributes(), SYNTAX).to_owned();
+    let stored = value(sealed.attributes(), tags::TRANSFER_SYNTAX_UID).to_owned();
     let location = location(&base, &sealed);
     let reading = shared.gateway.client.get(part_of(&sealed, None)).await?;
     let file = corrected(reading.map_err(io::Error::other).boxed(), &correction).await;
@@ -165,7 +165,7 @@ pub async fn file_part(
     let file = convert::File { pieces: file, size_bytes: sealed.commit.size_bytes };
     let data = convert::rewritten(file, &wanted).await.map_err(undecodable)?;
     let instance = sealed.commit.key.instance().map(ToString::to_string).unwrap_or_default();
-    let meta = file_meta(value(sealed.attributes(), CLASS), &instance, &wanted);
+    let meta = FileMeta::new(value(sealed.attributes(), tags::SOP_CLASS_UID), &instance, &wanted).encode();
     let content = stream::iter([Ok(Bytes::from(meta)), Ok(data)]).boxed();
     Ok(Part { kind: format!("{DICOM}; transfer-syntax={wanted}"), location, content })
 }
@@ -240,9 +240,9 @@ pub async fn files(
     }
     let instances = named(&shared, &path).await?;
     let can_be = |syntax: &str| {
-        let is_written = [syntax::EXPLICIT_LITTLE, syntax::IMPLICIT_LITTLE].contains(&syntax);
-        let mut stored = instances.iter().map(|sealed| value(sealed.attributes(), SYNTAX));
-        syntax == "*" || stored.all(|stored| stored == syntax || (is_written && syntax::decodes(stored)))
+        let is_written = [transfer_syntax::EXPLICIT_LITTLE, transfer_syntax::IMPLICIT_LITTLE].contains(&syntax);
+        let mut stored = instances.iter().map(|sealed| value(sealed.attributes(), tags::TRANSFER_SYNTAX_UID));
+        syntax == "*" || stored.all(|stored| stored == syntax || (is_written && transfer_syntax::decodes(stored)))
     };
     let fits = |media: &&Media| media.takes(DICOM) && media.syntax.as_deref().is_none_or(can_be);
     let why = "cannot provide the instances in any requested transfer syntax; request transfer-syntax=*";
@@ -251,7 +251,9 @@ pub async fn files(
     let (correction, base) = (correction(&shared, &instances[0]).await?, base(&headers));
     if let ([sealed], DICOM) = (instances.as_slice(), media.kind.as_str()) {
         let correction = for_image(sealed.attributes(), &correction);
-        if correction.is_empty() && wanted.as_ref().is_none_or(|wanted| wanted == value(sealed.attributes(), SYNTAX)) {
+        if correction.is_empty()
+            && wanted.as_ref().is_none_or(|wanted| wanted == value(sealed.attributes(), tags::TRANSFER_SYNTAX_UID))
+        {
             return alone(&shared, &headers, sealed, DICOM, (0, sealed.commit.size_bytes)).await;
         }
         let part = file_part(shared, sealed.clone(), base, wanted, correction).await?;
@@ -364,14 +366,14 @@ async fn frame_of(
         return Ok((first(sealed.commit.size_bytes).await?, frame));
     };
     let (head, bytes) = futures::try_join!(first(entry.pixels_at), frame_bytes(shared, sealed, frame))?;
-    Ok((head, convert::Frame::Apart { bytes, is_encapsulated: !syntax::is_plain(&entry.syntax) }))
+    Ok((head, convert::Frame::Apart { bytes, is_encapsulated: !transfer_syntax::is_plain(&entry.syntax) }))
 }
 
 /// How frames are given to who accepts this: as they are stored, under this type; or decoded.
 fn form_of(media: &Media, stored: &str) -> Option<Result<String, ()>> {
-    let kind = syntax(stored).map_or(OCTETS, |syntax| syntax.frame);
+    let kind = transfer_syntax::lookup(stored).map_or(OCTETS, |syntax| syntax.frame);
     let is_any = media.syntax.as_deref().is_some_and(|syntax| syntax == "*" || syntax == stored);
-    if syntax::is_plain(stored) {
+    if transfer_syntax::is_plain(stored) {
         return media.takes(OCTETS).then(|| Ok(OCTETS.to_owned()));
     }
     if media.content() != OCTETS && media.takes(kind) {
@@ -423,7 +425,7 @@ async fn frames_of(
         ));
     }
     let as_stored = form.is_ok() && !frames.is_empty();
-    let written_in = if as_stored { entry.syntax.clone() } else { syntax::EXPLICIT_LITTLE.to_owned() };
+    let written_in = if as_stored { entry.syntax.clone() } else { transfer_syntax::EXPLICIT_LITTLE.to_owned() };
     let kind = form.unwrap_or_else(|()| OCTETS.to_owned());
     let (location, of_part) = (location(base, &sealed), format!("{kind}; transfer-syntax={written_in}"));
     let image = Arc::new((shared, sealed, entry, frames));
@@ -461,8 +463,8 @@ pub async fn bulk_data(
         _ if name == "pixels" => {
             let frames = shared.gateway.index.frames(&sealed, entry.clone()).await?;
             // What does not lie there as it goes out has a part for each frame (`SPEC: PS3.18 §8.7.3.3.2`).
-            if frames.is_empty() || !syntax::is_plain(&entry.syntax) {
-                let count = value(sealed.attributes(), FRAME_COUNT).parse().unwrap_or(1).max(1);
+            if frames.is_empty() || !transfer_syntax::is_plain(&entry.syntax) {
+                let count = value(sealed.attributes(), tags::NUMBER_OF_FRAMES).parse().unwrap_or(1).max(1);
                 if count > FRAMES_MAX {
                     return Err(refused(
                         "the instance has more than 10,000 frames; retrieve them in batches from /frames",
@@ -478,7 +480,7 @@ pub async fn bulk_data(
         }
         _ => return Err(Failure::new(StatusCode::NOT_FOUND, "the instance has no bulk data at this URL")),
     };
-    if entry.syntax == syntax::DEFLATED || range.0.saturating_add(range.1) > sealed.commit.size_bytes {
+    if entry.syntax == transfer_syntax::DEFLATED || range.0.saturating_add(range.1) > sealed.commit.size_bytes {
         return Err(refused("cannot retrieve this bulk data separately; retrieve the complete instance"));
     }
     let media = &accepted(&headers, &[])[0];

@@ -7,10 +7,8 @@ use axum::{
     http::{HeaderMap, StatusCode, header},
     response::{IntoResponse, Response},
 };
-use dicom_core::DataDictionary;
-use dicom_dictionary_std::StandardDataDictionary;
 use futures::future::try_join_all;
-use pacsvault_dicom::{Level, Vr, searched, searched_by_name};
+use pacsvault_dicom::{Level, Vr, json as dicom_json, searched, searched_by_name, tags};
 use pacsvault_model::catalog::command::Attribute;
 use pacsvault_ports::peer::{Class, FindLevel, RequestError};
 use serde_json::{Map, Value, json};
@@ -21,17 +19,8 @@ use super::{
     retrieve::location,
     state::Shared,
 };
-use crate::{
-    gateway::{question, value},
-    json as dicom_json,
-};
+use crate::gateway::{question, value};
 
-const STUDY: u32 = 0x0020_000d;
-const SERIES: u32 = 0x0020_000e;
-const INSTANCE: u32 = 0x0008_0018;
-const PATIENT_ID: u32 = 0x0010_0020;
-const MODALITY: u32 = 0x0008_0060;
-const ADDRESS: u32 = 0x0008_1190;
 /// Rows of an answer, if nothing else is asked for.
 const ROWS: usize = 1_000;
 /// Most rows of one answer.
@@ -88,7 +77,7 @@ struct Asked {
 
 fn asked(path: &HashMap<String, String>, query: &[(String, String)], level: FindLevel) -> Asked {
     let mut asked = Asked::default();
-    for (name, tag) in [("study", STUDY), ("series", SERIES)] {
+    for (name, tag) in [("study", tags::STUDY_INSTANCE_UID), ("series", tags::SERIES_INSTANCE_UID)] {
         asked.wanted.extend(path.get(name).map(|uid| Attribute { tag, value: uid.clone() }));
     }
     for (name, text) in query {
@@ -109,7 +98,9 @@ fn asked(path: &HashMap<String, String>, query: &[(String, String)], level: Find
             }
             _ => {
                 let known = searched_by_name(name).filter(|known| {
-                    known.level != Level::Instance || level == FindLevel::Instance || known.tag == INSTANCE
+                    known.level != Level::Instance
+                        || level == FindLevel::Instance
+                        || known.tag == tags::SOP_INSTANCE_UID
                 });
                 match known {
                     Some(known) => {
@@ -133,14 +124,13 @@ fn is_in_rows(tag: u32, level: FindLevel) -> bool {
         FindLevel::Series => Level::Series,
         FindLevel::Instance => Level::Instance,
     };
-    tag == MODALITY || searched(tag).is_some_and(|attribute| attribute.level <= lowest)
+    tag == tags::MODALITY || searched(tag).is_some_and(|attribute| attribute.level <= lowest)
 }
 
 /// The attribute with this keyword or tag; of a path into a sequence, the sequence.
 fn tag_of(name: &str) -> Option<u32> {
     let name = name.split('.').next()?.trim();
-    let tag = StandardDataDictionary.parse_tag(name.is_ascii().then_some(name)?)?;
-    Some(u32::from(tag.group()) << 16 | u32::from(tag.element()))
+    tags::parse(name)
 }
 
 /// Attributes that searches do not keep, from the index of a series. For a study or a series its first image speaks.
@@ -155,14 +145,19 @@ async fn included(
         return Ok(told);
     }
     let (gateway, tenant) = (&shared.gateway, shared.gateway.config().others.tenant.clone());
-    let image = match value(row, INSTANCE) {
+    let image = match value(row, tags::SOP_INSTANCE_UID) {
         "" => {
-            let names = row.iter().filter(|it| [PATIENT_ID, STUDY, SERIES].contains(&it.tag)).cloned().collect();
+            let names = row
+                .iter()
+                .filter(|it| [tags::PATIENT_ID, tags::STUDY_INSTANCE_UID, tags::SERIES_INSTANCE_UID].contains(&it.tag))
+                .cloned()
+                .collect();
             gateway.find(&tenant, FindLevel::Instance, names, 1).await?.rows.pop().unwrap_or_default()
         }
         _ => row.to_vec(),
     };
-    let [study, series, instance] = [STUDY, SERIES, INSTANCE].map(|tag| value(&image, tag));
+    let [study, series, instance] =
+        [tags::STUDY_INSTANCE_UID, tags::SERIES_INSTANCE_UID, tags::SOP_INSTANCE_UID].map(|tag| value(&image, tag));
     let Ok(key) = format!("{tenant}/{study}/{series}/{instance}").parse() else { return Ok(told) };
     let metadata = async {
         let sealed = gateway.client.lookup(&key, None).await?;
@@ -241,19 +236,21 @@ async fn find(
 fn required(level: FindLevel) -> &'static [u32] {
     match level {
         FindLevel::Patient | FindLevel::Study => &[
-            0x0008_0020,
-            0x0008_0030,
-            0x0008_0050,
-            0x0008_0061,
-            0x0008_0090,
-            0x0010_0010,
-            0x0010_0020,
-            0x0010_0030,
-            0x0010_0040,
-            0x0020_0010,
+            tags::STUDY_DATE,
+            tags::STUDY_TIME,
+            tags::ACCESSION_NUMBER,
+            tags::MODALITIES_IN_STUDY,
+            tags::REFERRING_PHYSICIAN_NAME,
+            tags::PATIENT_NAME,
+            tags::PATIENT_ID,
+            tags::PATIENT_BIRTH_DATE,
+            tags::PATIENT_SEX,
+            tags::STUDY_ID,
         ],
-        FindLevel::Series => &[0x0008_0060, 0x0008_103e, 0x0020_0011, 0x0040_0244],
-        FindLevel::Instance => &[0x0008_0016, 0x0020_0013],
+        FindLevel::Series => {
+            &[tags::MODALITY, tags::SERIES_DESCRIPTION, tags::SERIES_NUMBER, tags::PERFORMED_PROCEDURE_STEP_START_DATE]
+        }
+        FindLevel::Instance => &[tags::SOP_CLASS_UID, tags::INSTANCE_NUMBER],
     }
 }
 
@@ -262,15 +259,15 @@ fn described(row: &[Attribute], level: FindLevel, base: &str) -> Map<String, Val
     let mut all: Map<String, Value> = required(level).iter().map(|tag| dicom_json::empty(*tag)).collect();
     // Group 2 describes a file.
     all.extend(row.iter().filter(|it| it.tag >> 16 != 2 && !it.value.is_empty()).map(dicom_json::attribute));
-    let mut address = format!("{base}/studies/{}", value(row, STUDY));
+    let mut address = format!("{base}/studies/{}", value(row, tags::STUDY_INSTANCE_UID));
     if level != FindLevel::Study {
-        address += &format!("/series/{}", value(row, SERIES));
+        address += &format!("/series/{}", value(row, tags::SERIES_INSTANCE_UID));
     }
     if level == FindLevel::Instance {
-        address += &format!("/instances/{}", value(row, INSTANCE));
+        address += &format!("/instances/{}", value(row, tags::SOP_INSTANCE_UID));
     }
-    all.insert(dicom_json::name(ADDRESS), json!({"vr": "UR", "Value": [address]}));
-    all.insert("00080005".to_owned(), json!({"vr": "CS", "Value": ["ISO_IR 192"]}));
-    all.insert("00080056".to_owned(), json!({"vr": "CS", "Value": ["ONLINE"]}));
+    all.insert(dicom_json::name(tags::RETRIEVE_URL), json!({"vr": "UR", "Value": [address]}));
+    all.insert(dicom_json::name(tags::SPECIFIC_CHARACTER_SET), json!({"vr": "CS", "Value": ["ISO_IR 192"]}));
+    all.insert(dicom_json::name(tags::INSTANCE_AVAILABILITY), json!({"vr": "CS", "Value": ["ONLINE"]}));
     all
 }

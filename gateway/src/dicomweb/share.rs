@@ -20,7 +20,10 @@ use axum::{
     routing::{get, post},
 };
 use futures::{StreamExt, TryStreamExt, future::OptionFuture, stream};
-use pacsvault_dicom::correction::{correct, for_image};
+use pacsvault_dicom::{
+    correction::{correct, for_image},
+    json as dicom_json,
+};
 use pacsvault_model::{
     catalog::{CommittedVersion, command::Attribute, govern::share::SECRET_PREFIX},
     ids::{Date, Extent, Uid, WallMillis},
@@ -42,7 +45,7 @@ use super::{
     state::Shared,
     zip,
 };
-use crate::{json as dicom_json, net::limiter::AdmissionHandle};
+use crate::net::limiter::AdmissionHandle;
 
 /// All addresses of this door begin so, and no other: a proxy can pass on just these.
 pub const PATH: &str = "/share";

@@ -10,7 +10,7 @@ use axum::{
 };
 use futures::TryStreamExt;
 use multer::Multipart;
-use pacsvault_dicom::Header;
+use pacsvault_dicom::{Header, json as dicom_json, tags};
 use pacsvault_ports::peer::Class;
 use serde_json::{Map, Value, json};
 
@@ -22,7 +22,6 @@ use super::{
 use crate::{
     gateway::value,
     ingest::{Ingested, Refusal, Sender},
-    json as dicom_json,
 };
 
 /// What became of the parts.
@@ -36,14 +35,17 @@ struct Outcome {
     is_busy: bool,
 }
 
-fn element(tag: &str, vr: &str, value: Value) -> (String, Value) {
-    (tag.to_owned(), json!({"vr": vr, "Value": [value]}))
+fn element(tag: u32, vr: &str, value: Value) -> (String, Value) {
+    (dicom_json::name(tag), json!({"vr": vr, "Value": [value]}))
 }
 
 /// Class and name of an instance.
 fn reference(header: &Header) -> Map<String, Value> {
-    let class = value(&header.attributes, 0x0008_0016);
-    let both = [element("00081150", "UI", class.into()), element("00081155", "UI", header.instance.as_str().into())];
+    let class = value(&header.attributes, tags::SOP_CLASS_UID);
+    let both = [
+        element(tags::REFERENCED_SOP_CLASS_UID, "UI", class.into()),
+        element(tags::REFERENCED_SOP_INSTANCE_UID, "UI", header.instance.as_str().into()),
+    ];
     both.into_iter().collect()
 }
 
@@ -54,7 +56,7 @@ impl Outcome {
                 let address =
                     format!("{base}/studies/{}/series/{}/instances/{}", header.study, header.series, header.instance);
                 let mut item = reference(&header);
-                item.extend([element("00081190", "UR", address.into())]);
+                item.extend([element(tags::RETRIEVE_URL, "UR", address.into())]);
                 self.stored.push(item.into());
             }
             // The sender is gone, or sends nonsense: what else came of it cannot be told apart.
@@ -77,7 +79,7 @@ impl Outcome {
                 self.is_busy |= reason == 0xa700;
                 // Who sent it must know which one to send again.
                 let mut item = refusal.header().map(reference).unwrap_or_default();
-                item.extend([element("00081197", "US", reason.into())]);
+                item.extend([element(tags::FAILURE_REASON, "US", reason.into())]);
                 let list = if reason == 0xc000 { &mut self.unreadable } else { &mut self.failed };
                 list.push(item.into());
             }
@@ -94,10 +96,14 @@ impl Outcome {
             _ => StatusCode::ACCEPTED,
         };
         let mut all = Map::new();
-        all.extend(study.map(|study| element("00081190", "UR", format!("{base}/studies/{study}").into())));
-        for (tag, items) in [("00081199", self.stored), ("00081198", self.failed), ("0008119A", self.unreadable)] {
+        all.extend(study.map(|study| element(tags::RETRIEVE_URL, "UR", format!("{base}/studies/{study}").into())));
+        for (tag, items) in [
+            (tags::REFERENCED_SOP_SEQUENCE, self.stored),
+            (tags::FAILED_SOP_SEQUENCE, self.failed),
+            (tags::OTHER_FAILURES_SEQUENCE, self.unreadable),
+        ] {
             if !items.is_empty() {
-                all.insert(tag.to_owned(), json!({"vr": "SQ", "Value": items}));
+                all.insert(dicom_json::name(tag), json!({"vr": "SQ", "Value": items}));
             }
         }
         (status, all)

@@ -19,6 +19,13 @@ use std::{
 
 use bytes::{Bytes, BytesMut};
 use futures::{Stream, StreamExt, stream};
+use pacsvault_dicom::{
+    Encoding,
+    dataset::DataSet,
+    parser::strict,
+    pdu::{self, Event, Incoming},
+    transfer_syntax,
+};
 use pacsvault_ports::BoxFuture;
 use tokio::{
     io::{AsyncRead, AsyncWrite, AsyncWriteExt},
@@ -27,11 +34,7 @@ use tokio::{
     time::timeout,
 };
 
-use super::{
-    command::Command,
-    pdu::{self, Event, Incoming},
-};
-use crate::dataset::{DataSet, Form, IMPLICIT};
+use super::command::Command;
 
 /// Pieces of a data set that wait for whoever reads it.
 const PIECES: usize = 4;
@@ -68,8 +71,8 @@ pub struct Context {
 
 impl Context {
     /// How its data sets are written.
-    pub fn form(&self) -> Form {
-        crate::syntax::form(&self.syntax)
+    pub fn form(&self) -> Encoding {
+        transfer_syntax::encoding(&self.syntax)
     }
 }
 
@@ -437,7 +440,7 @@ impl Association {
                     }
                     if is_last {
                         let bytes = std::mem::take(&mut message.command).freeze();
-                        let command = DataSet::whole(&bytes, IMPLICIT);
+                        let command = strict::parse(&bytes, Encoding::IMPLICIT_LITTLE);
                         let command =
                             Command(command.map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?);
                         message.data = self.begin(&service, &places, &mut tasks, (context, command)).await?;

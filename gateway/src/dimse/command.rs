@@ -1,36 +1,17 @@
 //! Commands (`SPEC: PS3.7 §9, §10, Annex E`) and what answers to them say (`SPEC: PS3.7 Annex C`).
 
+use pacsvault_dicom::{Encoding, dataset::DataSet, tags, writer::ElementWriter};
 use pacsvault_ports::peer::RequestError;
 
-use crate::dataset::{DataSet, IMPLICIT};
-
-/// Affected SOP Class UID.
-pub const CLASS: u32 = 0x0000_0002;
-/// Requested SOP Class UID.
-pub const REQUESTED_CLASS: u32 = 0x0000_0003;
-const FIELD: u32 = 0x0000_0100;
-const MESSAGE: u32 = 0x0000_0110;
-const ANSWERED: u32 = 0x0000_0120;
-/// AE title that images are to be sent to.
-pub const DESTINATION: u32 = 0x0000_0600;
-const PRIORITY: u32 = 0x0000_0700;
-const DATA: u32 = 0x0000_0800;
-const STATUS: u32 = 0x0000_0900;
-const COMMENT: u32 = 0x0000_0902;
 /// Maximum length of an Error Comment, whose VR is LO.
 const COMMENT_CHARS_MAX: usize = 64;
-/// Affected SOP Instance UID.
-pub const INSTANCE: u32 = 0x0000_1000;
-/// Requested SOP Instance UID.
-pub const REQUESTED_INSTANCE: u32 = 0x0000_1001;
-/// Kind of an event.
-pub const EVENT: u32 = 0x0000_1002;
-/// Kind of an action.
-pub const ACTION: u32 = 0x0000_1008;
 /// Sub-operations: remaining, completed, failed, with a warning.
-pub const COUNTS: [u32; 4] = [0x0000_1020, 0x0000_1021, 0x0000_1022, 0x0000_1023];
-const ORIGINATOR: u32 = 0x0000_1030;
-const ORIGINATOR_MESSAGE: u32 = 0x0000_1031;
+pub const COUNTS: [u32; 4] = [
+    tags::NUMBER_OF_REMAINING_SUBOPERATIONS,
+    tags::NUMBER_OF_COMPLETED_SUBOPERATIONS,
+    tags::NUMBER_OF_FAILED_SUBOPERATIONS,
+    tags::NUMBER_OF_WARNING_SUBOPERATIONS,
+];
 /// Stands for "no data set follows".
 const NO_DATA: u16 = 0x0101;
 
@@ -103,20 +84,23 @@ impl Command {
     /// A request with this message id.
     pub fn request(field: u16, message: u16) -> Self {
         let mut command = Self::default();
-        command.0.push_u16(FIELD, field);
-        command.0.push_u16(MESSAGE, message);
+        command.0.push_u16(tags::COMMAND_FIELD, field);
+        command.0.push_u16(tags::MESSAGE_ID, message);
         command
     }
 
     /// An answer to this one.
     pub fn answer(&self, status: u16) -> Self {
         let mut answer = Self::default();
-        answer.0.push_u16(FIELD, self.field() | IS_ANSWER);
-        answer.0.push_u16(ANSWERED, self.message());
-        answer.0.push_u16(STATUS, status);
-        for (from, to) in
-            [(CLASS, CLASS), (REQUESTED_CLASS, CLASS), (INSTANCE, INSTANCE), (REQUESTED_INSTANCE, INSTANCE)]
-        {
+        answer.0.push_u16(tags::COMMAND_FIELD, self.field() | IS_ANSWER);
+        answer.0.push_u16(tags::MESSAGE_ID_BEING_RESPONDED_TO, self.message());
+        answer.0.push_u16(tags::STATUS, status);
+        for (from, to) in [
+            (tags::AFFECTED_SOP_CLASS_UID, tags::AFFECTED_SOP_CLASS_UID),
+            (tags::REQUESTED_SOP_CLASS_UID, tags::AFFECTED_SOP_CLASS_UID),
+            (tags::AFFECTED_SOP_INSTANCE_UID, tags::AFFECTED_SOP_INSTANCE_UID),
+            (tags::REQUESTED_SOP_INSTANCE_UID, tags::AFFECTED_SOP_INSTANCE_UID),
+        ] {
             let value = self.0.ascii(from);
             if !value.is_empty() && answer.0.get(to).is_none() {
                 answer.0.push_text(to, &value, "");
@@ -144,7 +128,7 @@ impl Command {
     pub fn comment(self, text: &str) -> Self {
         let text: String =
             text.chars().map(|c| if c.is_ascii_graphic() { c } else { ' ' }).take(COMMENT_CHARS_MAX).collect();
-        self.text(COMMENT, &text)
+        self.text(tags::ERROR_COMMENT, &text)
     }
 
     /// Sets the Error Comment from an error. If the message must be truncated, the error code comes first, so that the
@@ -160,72 +144,78 @@ impl Command {
     /// With middle priority, as requests for storage have.
     #[must_use]
     pub fn priority(self) -> Self {
-        self.number(PRIORITY, 0)
+        self.number(tags::PRIORITY, 0)
     }
 
     /// On behalf of a request of `title` to move.
     #[must_use]
     pub fn originator(self, title: &str, message: u16) -> Self {
-        self.text(ORIGINATOR, title).number(ORIGINATOR_MESSAGE, message)
+        self.text(tags::MOVE_ORIGINATOR_APPLICATION_ENTITY_TITLE, title)
+            .number(tags::MOVE_ORIGINATOR_MESSAGE_ID, message)
     }
 
     fn number_of(&self, tag: u32) -> u16 {
-        self.0.u16(tag, IMPLICIT).unwrap_or_default()
+        self.0.u16(tag, Encoding::IMPLICIT_LITTLE).unwrap_or_default()
     }
 
     /// What is asked.
     pub fn field(&self) -> u16 {
-        self.number_of(FIELD)
+        self.number_of(tags::COMMAND_FIELD)
     }
 
     /// Whether it is an answer; to which message.
     pub fn answers(&self) -> Option<u16> {
-        (self.field() & IS_ANSWER != 0).then(|| self.number_of(ANSWERED))
+        (self.field() & IS_ANSWER != 0).then(|| self.number_of(tags::MESSAGE_ID_BEING_RESPONDED_TO))
     }
 
     /// For a request to cancel: which message.
     pub fn cancels(&self) -> Option<u16> {
-        (self.field() == field::CANCEL).then(|| self.number_of(ANSWERED))
+        (self.field() == field::CANCEL).then(|| self.number_of(tags::MESSAGE_ID_BEING_RESPONDED_TO))
     }
 
     /// Its own id.
     pub fn message(&self) -> u16 {
-        self.number_of(MESSAGE)
+        self.number_of(tags::MESSAGE_ID)
     }
 
     /// How it ended.
     pub fn status(&self) -> u16 {
-        self.number_of(STATUS)
+        self.number_of(tags::STATUS)
     }
 
     /// Whether a data set follows.
     pub fn has_data(&self) -> bool {
-        self.number_of(DATA) != NO_DATA
+        self.number_of(tags::COMMAND_DATA_SET_TYPE) != NO_DATA
     }
 
     /// As it travels; `data`: a data set follows.
     pub fn write(&self, data: bool) -> Vec<u8> {
         let mut command = self.0.clone();
-        command.push_u16(DATA, if data { 0 } else { NO_DATA });
-        let body = command.write(IMPLICIT);
-        let length = u32::try_from(body.len()).unwrap_or(u32::MAX).to_le_bytes();
-        [&[0, 0, 0, 0, 4, 0, 0, 0], &length[..], &body].concat()
+        command.push_u16(tags::COMMAND_DATA_SET_TYPE, if data { 0 } else { NO_DATA });
+        let mut writer = ElementWriter::new(Encoding::IMPLICIT_LITTLE);
+        writer.group(tags::COMMAND_GROUP_LENGTH, &command.write(Encoding::IMPLICIT_LITTLE));
+        writer.into_bytes()
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use pacsvault_dicom::parser::strict;
+
     use super::*;
 
     #[test]
     fn an_answer_names_what_it_answers() {
-        let request = Command::request(field::STORE, 7).text(CLASS, "1.2.3").text(INSTANCE, "1.2.3.4").priority();
+        let request = Command::request(field::STORE, 7)
+            .text(tags::AFFECTED_SOP_CLASS_UID, "1.2.3")
+            .text(tags::AFFECTED_SOP_INSTANCE_UID, "1.2.3.4")
+            .priority();
         let bytes = request.write(true).into();
-        let read = Command(DataSet::whole(&bytes, IMPLICIT).expect("our own"));
+        let read = Command(strict::parse(&bytes, Encoding::IMPLICIT_LITTLE).expect("our own"));
         assert!(read.has_data() && read.answers().is_none());
         let answer = read.answer(status::NO_RESOURCES).comment("no room: käse");
-        let read = Command(DataSet::whole(&answer.write(false).into(), IMPLICIT).expect("our own"));
+        let read = Command(strict::parse(&answer.write(false).into(), Encoding::IMPLICIT_LITTLE).expect("our own"));
         assert_eq!((read.field(), read.answers(), read.status(), read.has_data()), (0x8001, Some(7), 0xa700, false));
-        assert_eq!(read.0.ascii(INSTANCE), "1.2.3.4");
+        assert_eq!(read.0.ascii(tags::AFFECTED_SOP_INSTANCE_UID), "1.2.3.4");
     }
 }

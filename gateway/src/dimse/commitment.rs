@@ -14,6 +14,13 @@ use std::{
 use futures::{StreamExt, stream};
 use pacsvault_client::Source;
 use pacsvault_coordinator::{GetQuery, PutHeader};
+use pacsvault_dicom::{
+    Encoding,
+    dataset::DataSet,
+    parser::strict,
+    tags,
+    transfer_syntax::{EXPLICIT_LITTLE, IMPLICIT_LITTLE},
+};
 use pacsvault_model::{
     documents::SCRATCH,
     ids::{BucketName, ObjectKey, Place, Tenant, Uid},
@@ -24,28 +31,19 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     association::{Association, Request},
-    command::{self, Command, field, status},
+    command::{Command, field, status},
     connect::{self, Way},
 };
 use crate::{
     config::Commitment,
-    dataset::DataSet,
     gateway::{Gateway, value},
     net::tls,
-    syntax::{EXPLICIT_LITTLE, IMPLICIT_LITTLE},
 };
 
 /// The SOP Class UID of the Storage Commitment Push Model.
 pub const COMMITMENT: &str = "1.2.840.10008.1.20.1";
 /// The one instance of the class.
 const INSTANCE: &str = "1.2.840.10008.1.20.1.1";
-const TRANSACTION: u32 = 0x0008_1195;
-const REFERENCES: u32 = 0x0008_1199;
-const FAILED: u32 = 0x0008_1198;
-const REASON: u32 = 0x0008_1197;
-const REFERENCED_CLASS: u32 = 0x0008_1150;
-const REFERENCED_INSTANCE: u32 = 0x0008_1155;
-const SOP_CLASS: u32 = 0x0008_0016;
 /// Why an instance is not committed (`SPEC: PS3.3 §C.14.1.1`).
 mod reason {
     pub const NOT_STORED: u16 = 0x0112;
@@ -85,14 +83,14 @@ struct Job {
 
 impl Job {
     fn read(identifier: &DataSet, peer: &str, own: &str) -> Result<Self, &'static str> {
-        let transaction = identifier.ascii(TRANSACTION);
+        let transaction = identifier.ascii(tags::TRANSACTION_UID);
         if transaction.parse::<Uid>().is_err() {
             return Err("Transaction UID is missing or invalid");
         }
         let instances: Vec<(String, String)> = identifier
-            .items(REFERENCES)
+            .items(tags::REFERENCED_SOP_SEQUENCE)
             .iter()
-            .map(|item| (item.ascii(REFERENCED_CLASS), item.ascii(REFERENCED_INSTANCE)))
+            .map(|item| (item.ascii(tags::REFERENCED_SOP_CLASS_UID), item.ascii(tags::REFERENCED_SOP_INSTANCE_UID)))
             .collect();
         if instances.is_empty() {
             return Err("Referenced SOP Sequence is missing or empty");
@@ -131,7 +129,7 @@ impl CommitmentService {
     /// Answers a request for commitment.
     pub(super) async fn commit(&self, mut request: Request) -> io::Result<()> {
         let form = request.context()?.form();
-        let action = request.command.0.u16(command::ACTION, crate::dataset::IMPLICIT);
+        let action = request.command.0.u16(tags::ACTION_TYPE_ID, Encoding::IMPLICIT_LITTLE);
         if action != Some(1) {
             return request.answer(&request.command.answer(status::NO_SUCH_ACTION)).await;
         }
@@ -140,7 +138,7 @@ impl CommitmentService {
             None => bytes::Bytes::new(),
         };
         let association = request.association.clone();
-        let identifier = DataSet::whole(&bytes, form).map_err(|_| "cannot parse the Action Information data set");
+        let identifier = strict::parse(&bytes, form).map_err(|_| "cannot parse the Action Information data set");
         let job = match identifier.and_then(|identifier| Job::read(&identifier, &association.peer, &association.own)) {
             Ok(job) => job,
             Err(why) => return request.answer(&request.command.answer(status::BAD_ARGUMENT).comment(why)).await,
@@ -153,7 +151,7 @@ impl CommitmentService {
         let context = request.context;
         let reporter = self.reporter.clone();
         let tenant = self.tenant.clone();
-        request.answer(&request.command.answer(status::SUCCESS).number(command::ACTION, 1)).await?;
+        request.answer(&request.command.answer(status::SUCCESS).number(tags::ACTION_TYPE_ID, 1)).await?;
         tokio::spawn(async move { reporter.report(&tenant, job, Some((association, context))).await });
         Ok(())
     }
@@ -281,8 +279,8 @@ impl Reporter {
         let peer = config.peer(&job.peer).clone();
         let (event, report) = self.judge(tenant, job, peer.commitment).await.map_err(|fault| fault.to_string())?;
         let command = |message| {
-            let command = Command::request(field::EVENT, message).text(command::CLASS, COMMITMENT);
-            command.text(command::INSTANCE, INSTANCE).number(command::EVENT, event)
+            let command = Command::request(field::EVENT, message).text(tags::AFFECTED_SOP_CLASS_UID, COMMITMENT);
+            command.text(tags::AFFECTED_SOP_INSTANCE_UID, INSTANCE).number(tags::EVENT_TYPE_ID, event)
         };
         let connected;
         let (association, context) = match &peer.address {
@@ -325,27 +323,29 @@ impl Reporter {
         for sealed in found {
             let sealed = sealed.now(&layout);
             let uid = sealed.commit.key.instance().map(ToString::to_string).unwrap_or_default();
-            let class = value(sealed.attributes(), SOP_CLASS).to_owned();
+            let class = value(sealed.attributes(), tags::SOP_CLASS_UID).to_owned();
             let (is_readable, is_whole) = (!sealed.durability.is_empty(), !sealed.degraded);
             stored.entry(uid).or_default().push(Stored { class, is_readable, is_whole });
         }
         let (mut committed, mut failed) = (Vec::new(), Vec::new());
         for (class, uid) in &job.instances {
             let mut item = DataSet::default();
-            item.push_text(REFERENCED_CLASS, class, "");
-            item.push_text(REFERENCED_INSTANCE, uid, "");
+            item.push_text(tags::REFERENCED_SOP_CLASS_UID, class, "");
+            item.push_text(tags::REFERENCED_SOP_INSTANCE_UID, uid, "");
             match verdict(stored.get(uid).map(Vec::as_slice).unwrap_or_default(), class, rule) {
                 None => committed.push(item),
                 Some(reason) => {
-                    item.push_u16(REASON, reason);
+                    item.push_u16(tags::FAILURE_REASON, reason);
                     failed.push(item);
                 }
             }
         }
         let event = if failed.is_empty() { 1 } else { 2 };
         let mut report = DataSet::default();
-        report.push_text(TRANSACTION, &job.transaction, "");
-        for (tag, items) in BTreeMap::from([(REFERENCES, committed), (FAILED, failed)]) {
+        report.push_text(tags::TRANSACTION_UID, &job.transaction, "");
+        for (tag, items) in
+            BTreeMap::from([(tags::REFERENCED_SOP_SEQUENCE, committed), (tags::FAILED_SOP_SEQUENCE, failed)])
+        {
             if !items.is_empty() {
                 report.push_items(tag, items);
             }

@@ -2,6 +2,7 @@
 
 use std::{collections::HashMap, io, sync::Arc, time::Duration};
 
+use pacsvault_dicom::pdu::{Event, Incoming, PDU_BYTES, Proposed, Roles, Terms};
 use pacsvault_ports::BoxFuture;
 use rustls_pki_types::ServerName;
 use tokio::{io::AsyncWriteExt, net::TcpStream, time::timeout};
@@ -10,7 +11,6 @@ use tokio_rustls::{TlsConnector, rustls::ClientConfig};
 use super::{
     association::{Association, Context, Patience, Request, Service},
     command::status,
-    pdu::{Event, Incoming, PDU_BYTES, Proposed, Roles, Terms},
 };
 
 /// How long connecting and agreeing may take.

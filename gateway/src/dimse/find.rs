@@ -3,20 +3,22 @@
 use std::io;
 
 use pacsvault_client::Client;
-use pacsvault_dicom::{Level, charset::encode, searched};
+use pacsvault_dicom::{
+    Level,
+    charset::encode,
+    dataset::{DataSet, Value},
+    parser::strict,
+    searched, tags,
+};
 use pacsvault_model::{catalog::command::Attribute, ids::Tenant};
 use pacsvault_ports::peer::{Class, FindLevel, RequestError};
 
 use super::{association::Request, command::status};
-use crate::{
-    dataset::{CHARACTER_SET, DataSet, Value, vr_of},
-    gateway::{question, value},
-};
+use crate::gateway::{question, value};
 
-/// Query/Retrieve Level.
-pub const LEVEL: u32 = 0x0008_0052;
-const RETRIEVE_TITLE: u32 = 0x0008_0054;
-const AVAILABILITY: u32 = 0x0008_0056;
+/// Attributes of an identifier that are not matching keys.
+const NOT_MATCHED: [u32; 4] =
+    [tags::QUERY_RETRIEVE_LEVEL, tags::SPECIFIC_CHARACTER_SET, tags::RETRIEVE_AE_TITLE, tags::INSTANCE_AVAILABILITY];
 const UTF_8: &str = "ISO_IR 192";
 /// Rows asked for at once.
 const PAGE_ROWS: usize = 200;
@@ -32,23 +34,18 @@ pub fn level_of(name: &str) -> Option<FindLevel> {
     }
 }
 
-/// The length of a group says how a data set was written, and nothing else.
-fn is_length(tag: u32) -> bool {
-    tag & 0xffff == 0
-}
-
 /// Keys of a query that the vault can compare, and whether there were others with a value.
 pub fn keys(identifier: &DataSet, level: FindLevel) -> (Vec<Attribute>, bool) {
     let charset = identifier.charset();
     let (mut keys, mut passed_over) = (Vec::new(), false);
     for element in &identifier.elements {
         let Value::Bytes(bytes) = &element.value else { continue };
-        if is_length(element.tag) {
+        if tags::is_group_length(element.tag) {
             continue;
         }
         let is_name = &element.vr == b"PN";
         let value = charset.decode(bytes, is_name).0.trim_matches([' ', '\0']).to_owned();
-        if value.is_empty() || [LEVEL, CHARACTER_SET, RETRIEVE_TITLE, AVAILABILITY].contains(&element.tag) {
+        if value.is_empty() || NOT_MATCHED.contains(&element.tag) {
             continue;
         }
         // What describes single images says nothing of studies.
@@ -81,14 +78,14 @@ impl FindService {
             Some(data) => data.whole().await?,
             None => bytes::Bytes::new(),
         };
-        let identifier = match DataSet::whole(&bytes, form) {
+        let identifier = match strict::parse(&bytes, form) {
             Ok(identifier) => identifier,
             Err(error) => {
                 let answer = request.command.answer(status::NOT_UNDERSTOOD).comment(&error.to_string());
                 return request.answer(&answer).await;
             }
         };
-        let Some(level) = level_of(&identifier.ascii(LEVEL)) else {
+        let Some(level) = level_of(&identifier.ascii(tags::QUERY_RETRIEVE_LEVEL)) else {
             let answer = request
                 .command
                 .answer(status::MISMATCH)
@@ -122,7 +119,7 @@ impl FindService {
 
     /// One answer: everything that was asked for, and where it can be had.
     fn row(&self, identifier: &DataSet, row: &[Attribute], own_title: &str) -> DataSet {
-        let declared = identifier.ascii(CHARACTER_SET);
+        let declared = identifier.ascii(tags::SPECIFIC_CHARACTER_SET);
         let mut texts = row.iter().filter(|attribute| identifier.get(attribute.tag).is_some()).map(|it| &it.value);
         // Named only where it matters. In the sets of who asks, if they have all characters; else in the one that has every character.
         let charset = if texts.clone().all(|text| text.is_ascii()) {
@@ -133,19 +130,20 @@ impl FindService {
             UTF_8
         };
         let mut answer = DataSet::default();
-        if identifier.get(RETRIEVE_TITLE).is_none() {
-            answer.push_text(RETRIEVE_TITLE, own_title, "");
+        if identifier.get(tags::RETRIEVE_AE_TITLE).is_none() {
+            answer.push_text(tags::RETRIEVE_AE_TITLE, own_title, "");
         }
         if !charset.is_empty() {
-            answer.push_text(CHARACTER_SET, charset, "");
+            answer.push_text(tags::SPECIFIC_CHARACTER_SET, charset, "");
         }
-        for element in identifier.elements.iter().filter(|it| it.tag != CHARACTER_SET && !is_length(it.tag)) {
+        let is_returned = |tag| tag != tags::SPECIFIC_CHARACTER_SET && !tags::is_group_length(tag);
+        for element in identifier.elements.iter().filter(|element| is_returned(element.tag)) {
             let text = match element.tag {
-                LEVEL => identifier.ascii(LEVEL),
-                RETRIEVE_TITLE => own_title.to_owned(),
-                AVAILABILITY => "ONLINE".to_owned(),
+                tags::QUERY_RETRIEVE_LEVEL => identifier.ascii(tags::QUERY_RETRIEVE_LEVEL),
+                tags::RETRIEVE_AE_TITLE => own_title.to_owned(),
+                tags::INSTANCE_AVAILABILITY => "ONLINE".to_owned(),
                 // Two bytes each; all others are text.
-                tag if &vr_of(tag) == b"US" => {
+                tag if &tags::vr_of(tag) == b"US" => {
                     match value(row, tag).parse() {
                         Ok(number) => answer.push_u16(tag, number),
                         Err(_) => answer.push_text(tag, "", ""),

@@ -17,6 +17,11 @@ use pacsvault_coordinator::GetQuery;
 use pacsvault_dicom::{
     Patient,
     correction::{correct, for_image},
+    dataset::DataSet,
+    parser::strict,
+    part10::locate_data_set,
+    tags,
+    transfer_syntax::{EXPLICIT_LITTLE, IMPLICIT_LITTLE, is_plain},
 };
 use pacsvault_model::{
     catalog::{CommittedVersion, command::Attribute},
@@ -27,35 +32,25 @@ use tokio::time::timeout;
 
 use super::{
     association::{Association, Request},
-    command::{self, COUNTS, Command, field, status},
+    command::{COUNTS, Command, field, status},
     connect::{self, CONTEXTS_MAX, Way},
-    find::{LEVEL, keys, level_of, status_of},
+    find::{keys, level_of, status_of},
 };
 use crate::{
     config::Peer,
     convert,
     correct::corrected,
-    dataset::DataSet,
     gateway::{Gateway, question, value},
-    index::file_start,
     net::tls,
-    syntax::{EXPLICIT_LITTLE, IMPLICIT_LITTLE, is_plain},
 };
 
-/// SOP Instance UIDs of those that failed.
-const FAILED_LIST: u32 = 0x0008_0058;
-const ISSUER: u32 = 0x0010_0021;
-const STUDY: u32 = 0x0020_000d;
-const SERIES: u32 = 0x0020_000e;
 /// What names a patient, a study, a series and an image.
 const UNIQUE: [(FindLevel, u32); 4] = [
-    (FindLevel::Patient, 0x0010_0020),
-    (FindLevel::Study, STUDY),
-    (FindLevel::Series, SERIES),
-    (FindLevel::Instance, 0x0008_0018),
+    (FindLevel::Patient, tags::PATIENT_ID),
+    (FindLevel::Study, tags::STUDY_INSTANCE_UID),
+    (FindLevel::Series, tags::SERIES_INSTANCE_UID),
+    (FindLevel::Instance, tags::SOP_INSTANCE_UID),
 ];
-const CLASS: u32 = 0x0008_0016;
-const SYNTAX: u32 = 0x0002_0010;
 /// `SPEC: PS3.5 §9.1`.
 const UID_BYTES_MAX: usize = 64;
 /// How long a peer may take to store one image.
@@ -134,12 +129,14 @@ impl RetrieveService {
     /// Newest versions of everything that a request names.
     async fn matching(&self, identifier: &DataSet) -> Result<Vec<CommittedVersion>, RequestError> {
         let bad = |why: &str| RequestError::new(Class::Reject, ErrorCode::InvalidArgument, why);
-        let level = level_of(&identifier.ascii(LEVEL))
+        let level = level_of(&identifier.ascii(tags::QUERY_RETRIEVE_LEVEL))
             .ok_or_else(|| bad("Query/Retrieve Level must be PATIENT, STUDY, SERIES or IMAGE"))?;
         let (mut wanted, _) = keys(identifier, level);
         // Nothing but names counts (`SPEC: PS3.4 §C.4.2.1.4.1`): by a key that matches too much, an archive would go out.
         let depth = UNIQUE.iter().position(|(of, _)| *of == level).unwrap_or_default();
-        wanted.retain(|key| key.tag == ISSUER || UNIQUE[..=depth].iter().any(|(_, tag)| *tag == key.tag));
+        wanted.retain(|key| {
+            key.tag == tags::ISSUER_OF_PATIENT_ID || UNIQUE[..=depth].iter().any(|(_, tag)| *tag == key.tag)
+        });
         // An empty part of a list would name everything that has no such value.
         for key in &mut wanted {
             let parts = key.value.split('\\').map(str::trim).filter(|part| !part.is_empty());
@@ -157,7 +154,9 @@ impl RetrieveService {
             let list = value(&wanted, tag).split('\\').filter(|uid| !uid.is_empty());
             list.map(str::to_owned).collect::<Vec<String>>()
         };
-        let (studies, series, instances) = (uids(STUDY), uids(SERIES), uids(0x0008_0018));
+        let studies = uids(tags::STUDY_INSTANCE_UID);
+        let series = uids(tags::SERIES_INSTANCE_UID);
+        let instances = uids(tags::SOP_INSTANCE_UID);
         if level == FindLevel::Instance {
             let instances: Vec<Uid> = instances.iter().filter_map(|uid| uid.parse().ok()).collect();
             let mut found = self.gateway.client.locate(tenant, &instances).await?;
@@ -177,8 +176,8 @@ impl RetrieveService {
         loop {
             let page = self.gateway.client.search(find.clone()).await?;
             for row in &page.rows {
-                let series = by_series.then(|| value(row, SERIES).parse::<Uid>().ok()).flatten();
-                if let Ok(study) = value(row, STUDY).parse::<Uid>() {
+                let series = by_series.then(|| value(row, tags::SERIES_INSTANCE_UID).parse::<Uid>().ok()).flatten();
+                if let Ok(study) = value(row, tags::STUDY_INSTANCE_UID).parse::<Uid>() {
                     places.entry((study, series)).or_default().extend(Patient::of(row));
                 }
             }
@@ -218,7 +217,7 @@ impl RetrieveService {
             let answer = request.command.answer(status::MISMATCH).comment("the request has no Identifier");
             return request.answer(&answer).await.map(|()| None);
         };
-        let found = match DataSet::whole(&data.whole().await?, form) {
+        let found = match strict::parse(&data.whole().await?, form) {
             Ok(identifier) => self.matching(&identifier).await,
             Err(error) => Err(RequestError::new(Class::Reject, ErrorCode::InvalidArgument, error.to_string())),
         };
@@ -244,7 +243,7 @@ impl RetrieveService {
 
     /// Answers C-MOVE: images go to another AE.
     pub(super) async fn move_images(&self, mut request: Request) -> io::Result<()> {
-        let destination = request.command.0.ascii(command::DESTINATION);
+        let destination = request.command.0.ascii(tags::MOVE_DESTINATION);
         let Some(mut left) = self.asked(&mut request).await? else { return Ok(()) };
         let config = self.gateway.config();
         let known = config.peers.get(&destination).filter(|peer| peer.tenant == self.peer.tenant);
@@ -381,7 +380,7 @@ impl RetrieveService {
             return request.answer(&answer).await;
         }
         let mut failed = DataSet::default();
-        failed.push_text(FAILED_LIST, &counts.failed_instances.join("\\"), "");
+        failed.push_text(tags::FAILED_SOP_INSTANCE_UID_LIST, &counts.failed_instances.join("\\"), "");
         request.answer_with(&answer, &failed).await
     }
 }
@@ -411,7 +410,10 @@ async fn patiently<T>(request: &Request, pending: &Command, work: impl Future<Ou
 fn wanted_contexts(images: &[CommittedVersion]) -> Vec<(String, Vec<String>)> {
     let plain = || vec![EXPLICIT_LITTLE.to_owned(), IMPLICIT_LITTLE.to_owned()];
     let of = |sealed: &CommittedVersion| {
-        (value(sealed.attributes(), CLASS).to_owned(), value(sealed.attributes(), SYNTAX).to_owned())
+        (
+            value(sealed.attributes(), tags::SOP_CLASS_UID).to_owned(),
+            value(sealed.attributes(), tags::TRANSFER_SYNTAX_UID).to_owned(),
+        )
     };
     let kinds: BTreeSet<(String, String)> = images.iter().map(of).filter(|(class, _)| !class.is_empty()).collect();
     let classes: BTreeSet<&String> = kinds.iter().map(|(class, _)| class).collect();
@@ -435,7 +437,7 @@ impl Sending<'_> {
         }
         let mut head = Vec::new();
         let (syntax, data_at) = loop {
-            if let Some(start) = file_start(&head).filter(|(_, at)| *at < head.len()) {
+            if let Some(start) = locate_data_set(&head).filter(|(_, at)| *at < head.len()) {
                 break start;
             }
             match file.next().await {
@@ -443,7 +445,7 @@ impl Sending<'_> {
                 None => return Err("the File Meta Information is missing or invalid".to_owned()),
             }
         };
-        let class = value(sealed.attributes(), CLASS).to_owned();
+        let class = value(sealed.attributes(), tags::SOP_CLASS_UID).to_owned();
         let mut contexts: Vec<_> = self.association.asking(&class).collect();
         contexts.sort_by_key(|(id, context)| (context.syntax != syntax, context.syntax != EXPLICIT_LITTLE, *id));
         let (id, context) = contexts
@@ -469,7 +471,8 @@ impl Sending<'_> {
         };
         let command = |message| {
             let command = Command::request(field::STORE, message).priority();
-            let command = command.text(command::CLASS, &class).text(command::INSTANCE, &instance);
+            let command =
+                command.text(tags::AFFECTED_SOP_CLASS_UID, &class).text(tags::AFFECTED_SOP_INSTANCE_UID, &instance);
             match self.originator {
                 Some((title, asked)) => command.originator(title, asked),
                 None => command,

@@ -13,6 +13,12 @@ use std::{
     time::Duration,
 };
 
+use pacsvault_dicom::{
+    pdu::{Answered, Event, Incoming, PDU_BYTES, Proposed, Rejection, Terms},
+    sop_class::{RETIRED, STORAGE},
+    tags,
+    transfer_syntax::{self, EXPLICIT_LITTLE, IMPLICIT_LITTLE},
+};
 use pacsvault_ports::{
     BoxFuture,
     trail::{Actor, Trail},
@@ -26,19 +32,16 @@ use tokio_rustls::TlsAcceptor;
 
 use super::{
     association::{Association, Context, Patience, Request, Service},
-    command::{DESTINATION, field, status},
+    command::{field, status},
     commitment::{COMMITMENT, CommitmentService},
     find::FindService,
-    pdu::{Answered, Event, Incoming, PDU_BYTES, Proposed, Rejection, Terms},
     retrieve::RetrieveService,
     store::StoreService,
 };
 use crate::{
-    classes::{RETIRED, STORAGE},
     config::{Peer, Right},
     gateway::Gateway,
     net::{limiter::PreAuthLimiter, tls},
-    syntax::{EXPLICIT_LITTLE, IMPLICIT_LITTLE, syntax},
 };
 
 /// Requests of one association that are answered at once, when the peer agreed on more than one.
@@ -282,7 +285,9 @@ fn choose(proposed: &Proposed, peer: &Peer, is_provider: bool) -> Result<String,
     let goes_out_plain = is_provider && plain.is_some() && !VIDEO.contains(&proposed.class.as_str());
     if is_storage(&proposed.class, peer.private) && !goes_out_plain {
         // Images are kept as they come: whatever the sender names first.
-        let taken = |uid: &&String| syntax(uid).is_some() || (peer.private && !uid.starts_with("1.2.840.10008."));
+        let taken = |uid: &&String| {
+            transfer_syntax::lookup(uid).is_some() || (peer.private && !uid.starts_with("1.2.840.10008."))
+        };
         return proposed.syntaxes.iter().find(taken).cloned().ok_or(4);
     }
     // What is made for an answer is written so; and every image can be.
@@ -315,7 +320,7 @@ impl Service for Services {
     fn serve(self: Arc<Self>, request: Request) -> BoxFuture<'static, io::Result<()>> {
         let mut actor = Actor { door: format!("ae/{}", request.association.peer), ..Actor::default() };
         if request.command.field() == field::MOVE {
-            actor.recipient = format!("ae/{}", request.command.0.ascii(DESTINATION));
+            actor.recipient = format!("ae/{}", request.command.0.ascii(tags::MOVE_DESTINATION));
         }
         Box::pin(Trail::current().acting(Some(actor)).follow(async move {
             let class = request.context()?.class.clone();

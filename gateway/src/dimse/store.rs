@@ -7,17 +7,17 @@ use std::{io, sync::Arc};
 
 use bytes::Bytes;
 use futures::{StreamExt, stream};
-use pacsvault_dicom::Error as ParseError;
+use pacsvault_dicom::{Error as ParseError, part10::FileMeta, tags};
 use pacsvault_ports::peer::Class;
 use tokio::sync::OnceCell;
 
 use super::{
     association::Request,
-    command::{self, Command, status},
+    command::{Command, status},
 };
 use crate::{
     config::Peer,
-    gateway::{Gateway, file_meta},
+    gateway::Gateway,
     ingest::{Refusal, Sender},
 };
 
@@ -36,7 +36,8 @@ impl StoreService {
 
     /// Answers a request to store.
     pub(super) async fn store(&self, mut request: Request) -> io::Result<()> {
-        let (class, instance) = (request.command.0.ascii(command::CLASS), request.command.0.ascii(command::INSTANCE));
+        let class = request.command.0.ascii(tags::AFFECTED_SOP_CLASS_UID);
+        let instance = request.command.0.ascii(tags::AFFECTED_SOP_INSTANCE_UID);
         let syntax = request.context()?.syntax.clone();
         if let Err(fault) = self.may_store.get_or_try_init(|| self.gateway.before_upload(&self.peer.tenant)).await {
             tracing::warn!(peer = request.association.peer, error = %fault, "C-STORE failed");
@@ -51,7 +52,7 @@ impl StoreService {
                 .answer(&request.command.answer(status::NOT_UNDERSTOOD).comment("the C-STORE request has no data set"))
                 .await;
         };
-        let meta = Bytes::from(file_meta(&class, &instance, &syntax));
+        let meta = Bytes::from(FileMeta::new(&class, &instance, &syntax).encode());
         let file = stream::once(async { Ok(meta) }).chain(data.stream());
         let sender = Sender { peer: &self.peer, study: None };
         let began = std::time::Instant::now();

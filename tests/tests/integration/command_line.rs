@@ -12,7 +12,10 @@ use std::{
 };
 
 use anyhow::Context;
-use pacsvault_client::Source;
+use pacsvault_client::{
+    Source,
+    dicom::{Encoding, part10, tags, transfer_syntax, writer::ElementWriter},
+};
 use pacsvault_coordinator::PutHeader;
 use pacsvault_harness::output;
 use pacsvault_model::{
@@ -55,39 +58,21 @@ impl Scene {
 
 /// A small image (`SPEC: PS3.10 §7`, Explicit VR Little Endian). `pixel` tells it from others.
 fn image(study: &str, series: &str, instance: &str, patient: &str, pixel: u32) -> Vec<u8> {
-    let element = |group: u16, element: u16, vr: &str, value: &[u8]| {
-        let pad: &[u8] = match (value.len() % 2, vr) {
-            (0, _) => b"",
-            (_, "UI") => b"\0",
-            _ => b" ",
-        };
-        let length = u16::try_from(value.len() + pad.len()).expect("short").to_le_bytes();
-        [&group.to_le_bytes(), &element.to_le_bytes(), vr.as_bytes(), &length, value, pad].concat()
-    };
     let class = b"1.2.840.10008.5.1.4.1.1.7";
-    let meta = [
-        element(2, 2, "UI", class),
-        element(2, 3, "UI", instance.as_bytes()),
-        element(2, 0x10, "UI", b"1.2.840.10008.1.2.1"),
-    ]
-    .concat();
-    let length = u32::try_from(meta.len()).expect("short").to_le_bytes();
-    let mut pixels = vec![0xe0, 0x7f, 0x10, 0, b'O', b'W', 0, 0, 4, 0, 0, 0];
-    pixels.extend(pixel.to_le_bytes());
-    [
-        vec![0; 128],
-        b"DICM".to_vec(),
-        element(2, 0, "UL", &length),
-        meta,
-        element(8, 0x16, "UI", class),
-        element(8, 0x18, "UI", instance.as_bytes()),
-        element(0x10, 0x10, "PN", format!("Doe^{patient}").as_bytes()),
-        element(0x10, 0x20, "LO", patient.as_bytes()),
-        element(0x20, 0xd, "UI", study.as_bytes()),
-        element(0x20, 0xe, "UI", series.as_bytes()),
-        pixels,
-    ]
-    .concat()
+    let mut meta = ElementWriter::new(Encoding::EXPLICIT_LITTLE);
+    meta.attribute(tags::MEDIA_STORAGE_SOP_CLASS_UID, class);
+    meta.attribute(tags::MEDIA_STORAGE_SOP_INSTANCE_UID, instance.as_bytes());
+    meta.attribute(tags::TRANSFER_SYNTAX_UID, transfer_syntax::EXPLICIT_LITTLE.as_bytes());
+    let mut file = ElementWriter::new(Encoding::EXPLICIT_LITTLE);
+    file.group(tags::FILE_META_INFORMATION_GROUP_LENGTH, &meta.into_bytes());
+    file.attribute(tags::SOP_CLASS_UID, class);
+    file.attribute(tags::SOP_INSTANCE_UID, instance.as_bytes());
+    file.attribute(tags::PATIENT_NAME, format!("Doe^{patient}").as_bytes());
+    file.attribute(tags::PATIENT_ID, patient.as_bytes());
+    file.attribute(tags::STUDY_INSTANCE_UID, study.as_bytes());
+    file.attribute(tags::SERIES_INSTANCE_UID, series.as_bytes());
+    file.element(tags::PIXEL_DATA, *b"OW", &pixel.to_le_bytes());
+    [part10::preamble_and_prefix(), file.into_bytes()].concat()
 }
 
 /// Rows of standard output, whatever the exit code.

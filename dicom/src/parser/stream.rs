@@ -1,7 +1,7 @@
-//! Bytes of a file, read once from front to back through one small window.
+//! Reads the bytes of a file once, from front to back, through a small look-ahead window.
 //!
-//! **Invariants.** Memory is the buffer and nothing else. No more than [`STREAM_BYTES_MAX`] bytes are read, whatever lengths
-//! the file claims.
+//! **Invariants.** The buffer is the only allocation. At most [`STREAM_BYTES_MAX`] bytes are read, regardless of the
+//! lengths that the file declares.
 
 use std::io::{self, ErrorKind, Read};
 

@@ -1,12 +1,16 @@
-//! What travels on an association: protocol data units (`SPEC: PS3.8 §9.3`), read as they come and written whole.
+//! The protocol data units (PDUs) of the DICOM upper layer (`SPEC: PS3.8 §9.3`). PDUs are decoded as their bytes arrive,
+//! and encoded in one piece.
 //!
-//! **Invariants.** Nothing is sized by a length that a peer claims: data are given on in pieces of at most [`PIECE_BYTES`], and what has to be
-//! whole, such as a proposal, has a bound. Whatever a peer sends ends as an event or an error.
+//! **Invariants.** A length that a peer declares never sizes an allocation. Message data is returned in chunks of at most
+//! [`PIECE_BYTES`], and a PDU that must be buffered completely, such as an association request, has a size limit. Any
+//! input results in an event or an error.
 
 use std::io;
 
 use bytes::{Bytes, BytesMut};
 use tokio::io::{AsyncRead, AsyncReadExt, BufReader};
+
+use crate::part10::IMPLEMENTATION_CLASS_UID;
 
 /// Longest P-DATA that we ask peers to send. DCMTK takes it as half of that.
 pub const PDU_BYTES: u32 = 256 << 10;
@@ -16,9 +20,8 @@ pub const PIECE_BYTES: usize = 128 << 10;
 const PROPOSAL_BYTES_MAX: u32 = 1 << 20;
 /// Application context of DICOM.
 const APPLICATION: &str = "1.2.840.10008.3.1.1.1";
-/// Names this implementation. It never changes, since it stands in stored files.
-pub const IMPLEMENTATION: &str = "2.25.291530861093812945180714583093610278141";
-pub(crate) const IMPLEMENTATION_NAME: &str = concat!("PACSVAULT_", env!("CARGO_PKG_VERSION"));
+/// The Implementation Version Name that is sent in association requests and responses.
+pub const IMPLEMENTATION_NAME: &str = concat!("PACSVAULT_", env!("CARGO_PKG_VERSION"));
 
 /// What one side may do with a class, beyond the usual.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -338,7 +341,7 @@ impl Terms {
         }
         let mut user = Vec::new();
         put_item(&mut user, 0x51, &self.pdu_bytes.to_be_bytes());
-        put_item(&mut user, 0x52, IMPLEMENTATION.as_bytes());
+        put_item(&mut user, 0x52, IMPLEMENTATION_CLASS_UID.as_bytes());
         if let Some((invoked, performed)) = self.window {
             put_item(&mut user, 0x53, &[invoked.to_be_bytes(), performed.to_be_bytes()].concat());
         }

@@ -1,20 +1,25 @@
-//! Data sets as JSON (`SPEC: PS3.18 Annex F`), and small answers as XML (`SPEC: PS3.19 Annex A.1`).
+//! Converts data sets to DICOM JSON (`SPEC: PS3.18 Annex F`), and small responses to XML (`SPEC: PS3.19 Annex A.1`).
 //!
-//! **Invariants.** Text is UTF-8, whatever the data set was written in. Long binary values are not there but can be fetched: in their place
-//! stands [`BULK`] with offset and length, which becomes an address when it is known to whom.
+//! **Invariants.** The output is UTF-8, regardless of the character set of the data set. A long binary value is replaced
+//! by a bulk data URI that consists of [`BULK`], an offset and a length. The server substitutes the URL of the instance
+//! for [`BULK`] when it sends a response.
 
 use base64::{Engine, engine::general_purpose::STANDARD};
-use pacsvault_dicom::charset::Charset;
 use pacsvault_model::catalog::command::Attribute;
 use serde_json::{Map, Number, Value as Json, json};
 
-use crate::dataset::{CHARACTER_SET, DataSet, Element, Form, IMPLICIT, Value, Vr, vr_of};
+use crate::{
+    charset::Charset,
+    dataset::{DataSet, Element, Value},
+    encoding::Encoding,
+    tags::{self, vr_of},
+    vr::VrCode,
+};
 
 /// Stands for the address of an instance's bulk data.
 pub const BULK: &str = "%BULK%";
 /// Binary values up to this length stand in the JSON itself.
 const INLINE_BYTES_MAX: usize = 1_024;
-const PIXEL_GROUP: u32 = 0x7fe0_0000;
 
 /// Name of an element in JSON: eight digits.
 pub fn name(tag: u32) -> String {
@@ -37,7 +42,7 @@ fn number(text: &str) -> Json {
 }
 
 /// Texts of a value as a list, in the form that their VR has.
-fn texts(vr: Vr, text: &str) -> Vec<Json> {
+fn texts(vr: VrCode, text: &str) -> Vec<Json> {
     let one = |text: &str| match (&vr, text.trim_matches([' ', '\0'])) {
         (_, "") => Json::Null,
         (b"PN", text) => person(text),
@@ -50,11 +55,11 @@ fn texts(vr: Vr, text: &str) -> Vec<Json> {
     }
 }
 
-fn numbers<const N: usize>(bytes: &[u8], form: Form, read: impl Fn([u8; N]) -> Json) -> Vec<Json> {
+fn numbers<const N: usize>(bytes: &[u8], encoding: Encoding, read: impl Fn([u8; N]) -> Json) -> Vec<Json> {
     let chunks = bytes.chunks_exact(N).filter_map(|chunk| <[u8; N]>::try_from(chunk).ok());
     chunks
         .map(|mut chunk| {
-            if form.big_endian {
+            if encoding.big_endian {
                 chunk.reverse();
             }
             read(chunk)
@@ -66,20 +71,22 @@ fn float(value: f64) -> Json {
     Number::from_f64(value).map_or_else(|| value.to_string().into(), Json::Number)
 }
 
-fn element(element: &Element, form: Form, charset: Charset) -> Json {
+fn element(element: &Element, encoding: Encoding, charset: Charset) -> Json {
     // Who did not know an element wrote it as "unknown", in the byte order of the default syntax (`SPEC: PS3.5 §6.2.2`).
     let known = if &element.vr == b"UN" { vr_of(element.tag) } else { element.vr };
-    let (vr, form) = match &element.value {
-        Value::Bytes(_) if known != element.vr && &known != b"SQ" => (known, IMPLICIT),
-        _ => (element.vr, form),
+    let (vr, encoding) = match &element.value {
+        Value::Bytes(_) if known != element.vr && &known != b"SQ" => (known, Encoding::IMPLICIT_LITTLE),
+        _ => (element.vr, encoding),
     };
     let mut object = Map::new();
     object.insert("vr".to_owned(), String::from_utf8_lossy(&vr).into());
     let bytes = match &element.value {
         Value::Items(items) => {
             if !items.is_empty() {
-                let own = |item: &DataSet| if item.get(CHARACTER_SET).is_some() { item.charset() } else { charset };
-                let items = items.iter().map(|item| Json::Object(elements(item, form, own(item)))).collect();
+                let own = |item: &DataSet| {
+                    if item.get(tags::SPECIFIC_CHARACTER_SET).is_some() { item.charset() } else { charset }
+                };
+                let items = items.iter().map(|item| Json::Object(elements(item, encoding, own(item)))).collect();
                 object.insert("Value".to_owned(), Json::Array(items));
             }
             return Json::Object(object);
@@ -89,23 +96,21 @@ fn element(element: &Element, form: Form, charset: Charset) -> Json {
     };
     let value = match &vr {
         _ if bytes.is_empty() => return Json::Object(object),
-        b"US" => numbers(bytes, form, |bytes| u16::from_le_bytes(bytes).into()),
-        b"SS" => numbers(bytes, form, |bytes| i16::from_le_bytes(bytes).into()),
-        b"UL" => numbers(bytes, form, |bytes| u32::from_le_bytes(bytes).into()),
-        b"SL" => numbers(bytes, form, |bytes| i32::from_le_bytes(bytes).into()),
-        b"UV" => numbers(bytes, form, |bytes| u64::from_le_bytes(bytes).into()),
-        b"SV" => numbers(bytes, form, |bytes| i64::from_le_bytes(bytes).into()),
-        b"FL" => numbers(bytes, form, |bytes| float(f32::from_le_bytes(bytes).into())),
-        b"FD" => numbers(bytes, form, |bytes| float(f64::from_le_bytes(bytes))),
+        b"US" => numbers(bytes, encoding, |bytes| u16::from_le_bytes(bytes).into()),
+        b"SS" => numbers(bytes, encoding, |bytes| i16::from_le_bytes(bytes).into()),
+        b"UL" => numbers(bytes, encoding, |bytes| u32::from_le_bytes(bytes).into()),
+        b"SL" => numbers(bytes, encoding, |bytes| i32::from_le_bytes(bytes).into()),
+        b"UV" => numbers(bytes, encoding, |bytes| u64::from_le_bytes(bytes).into()),
+        b"SV" => numbers(bytes, encoding, |bytes| i64::from_le_bytes(bytes).into()),
+        b"FL" => numbers(bytes, encoding, |bytes| float(f32::from_le_bytes(bytes).into())),
+        b"FD" => numbers(bytes, encoding, |bytes| float(f64::from_le_bytes(bytes))),
         b"AT" => {
-            let half =
-                |bytes: [u8; 2]| if form.big_endian { u16::from_be_bytes(bytes) } else { u16::from_le_bytes(bytes) };
-            let tags = bytes.chunks_exact(4);
-            tags.map(|tag| format!("{:04X}{:04X}", half([tag[0], tag[1]]), half([tag[2], tag[3]])).into()).collect()
+            let values = bytes.chunks_exact(4);
+            values.map(|tag| name(encoding.tag([tag[0], tag[1], tag[2], tag[3]])).into()).collect()
         }
         b"OB" | b"OD" | b"OF" | b"OL" | b"OV" | b"OW" | b"UN" => {
             if bytes.len() > INLINE_BYTES_MAX {
-                let address = format!("{BULK}/{}-{}", element.at, bytes.len());
+                let address = format!("{BULK}/{}-{}", element.value_offset, bytes.len());
                 object.insert("BulkDataURI".to_owned(), address.into());
             } else {
                 object.insert("InlineBinary".to_owned(), STANDARD.encode(bytes).into());
@@ -126,22 +131,25 @@ fn element(element: &Element, form: Form, charset: Charset) -> Json {
     Json::Object(object)
 }
 
-fn elements(data_set: &DataSet, form: Form, charset: Charset) -> Map<String, Json> {
+fn elements(data_set: &DataSet, encoding: Encoding, charset: Charset) -> Map<String, Json> {
     // Text is UTF-8 here. Lengths of groups belong to how it was written.
-    let shown = data_set.elements.iter().filter(|element| element.tag != CHARACTER_SET && element.tag & 0xffff != 0);
-    shown.map(|one| (name(one.tag), element(one, form, charset))).collect()
+    let shown = data_set
+        .elements
+        .iter()
+        .filter(|element| element.tag != tags::SPECIFIC_CHARACTER_SET && !tags::is_group_length(element.tag));
+    shown.map(|one| (name(one.tag), element(one, encoding, charset))).collect()
 }
 
-/// All elements of a data set, which was written in `form`.
-pub fn data_set(data_set: &DataSet, form: Form) -> Map<String, Json> {
-    let mut all = elements(data_set, form, data_set.charset());
-    all.insert(name(CHARACTER_SET), json!({"vr": "CS", "Value": ["ISO_IR 192"]}));
+/// All elements of a data set, which was written in `encoding`.
+pub fn data_set(data_set: &DataSet, encoding: Encoding) -> Map<String, Json> {
+    let mut all = elements(data_set, encoding, data_set.charset());
+    all.insert(name(tags::SPECIFIC_CHARACTER_SET), json!({"vr": "CS", "Value": ["ISO_IR 192"]}));
     all
 }
 
 /// Where the pixel data can be fetched.
-pub fn pixels(tag: u32, vr: Vr) -> (String, Json) {
-    let vr = if tag > PIXEL_GROUP && &vr != b"UN" { vr } else { *b"OW" };
+pub fn pixels(tag: u32, vr: VrCode) -> (String, Json) {
+    let vr = if tag > tags::PIXEL_GROUP && &vr != b"UN" { vr } else { *b"OW" };
     (name(tag), json!({"vr": String::from_utf8_lossy(&vr), "BulkDataURI": format!("{BULK}/pixels")}))
 }
 
@@ -204,19 +212,20 @@ fn xml_elements(data_set: &Map<String, Json>) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::dataset::EXPLICIT;
+    use crate::parser::strict;
 
     #[test]
     fn values_have_the_types_of_their_representation() {
         let mut set = DataSet::default();
-        set.push_text(CHARACTER_SET, "ISO_IR 100", "");
+        set.push_text(tags::SPECIFIC_CHARACTER_SET, "ISO_IR 100", "");
         set.push_text(0x0010_0010, "Müller^Jörg=山", "ISO_IR 100");
         set.push_text(0x0010_0010, "Müller^Jörg", "ISO_IR 100");
         set.push_text(0x0028_0030, "0.5\\0.25", "");
         set.push_text(0x0020_0013, "7", "");
         set.push_u16(0x0028_0010, 512);
-        let read = DataSet::whole(&set.write(EXPLICIT).into(), EXPLICIT).expect("our own");
-        let json = Json::Object(data_set(&read, EXPLICIT));
+        let read =
+            strict::parse(&set.write(Encoding::EXPLICIT_LITTLE).into(), Encoding::EXPLICIT_LITTLE).expect("our own");
+        let json = Json::Object(data_set(&read, Encoding::EXPLICIT_LITTLE));
         assert_eq!(json["00100010"]["Value"][0]["Alphabetic"], "Müller^Jörg");
         assert_eq!(json["00280030"]["Value"], json!([0.5, 0.25]));
         assert_eq!((&json["00200013"]["Value"], &json["00280010"]["Value"]), (&json!([7]), &json!([512])));
@@ -231,13 +240,14 @@ mod tests {
     #[test]
     fn lines_stay_and_items_have_sets_of_their_own() {
         let mut item = DataSet::default();
-        item.push_text(CHARACTER_SET, "ISO_IR 192", "");
+        item.push_text(tags::SPECIFIC_CHARACTER_SET, "ISO_IR 192", "");
         item.push_text(0x0040_a160, "größer\r\nals 5 mm", "ISO_IR 192");
         let mut set = DataSet::default();
-        set.push_text(CHARACTER_SET, "ISO_IR 100", "");
+        set.push_text(tags::SPECIFIC_CHARACTER_SET, "ISO_IR 100", "");
         set.push_items(0x0040_a730, vec![item]);
-        let read = DataSet::whole(&set.write(EXPLICIT).into(), EXPLICIT).expect("our own");
-        let json = Json::Object(data_set(&read, EXPLICIT));
+        let read =
+            strict::parse(&set.write(Encoding::EXPLICIT_LITTLE).into(), Encoding::EXPLICIT_LITTLE).expect("our own");
+        let json = Json::Object(data_set(&read, Encoding::EXPLICIT_LITTLE));
         assert_eq!(json["0040A730"]["Value"][0]["0040A160"]["Value"][0], "größer\r\nals 5 mm");
     }
 }

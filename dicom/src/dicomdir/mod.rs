@@ -1,17 +1,26 @@
-//! The DICOMDIR (`SPEC: PS3.3 §F.3`), and the header for an image that came without one. All is Explicit VR Little Endian.
+//! Writes the DICOMDIR of a file-set (`SPEC: PS3.3 §F.3`), and the file header for an instance that was stored without
+//! one. Both are encoded in Explicit VR Little Endian.
 //!
-//! **Invariants.** Images stand under one patient only if ID, issuer and name all agree. The records of one image take at most
-//! [`RECORDS_BYTES_MAX`], and what was allowed for sequences.
+//! **Invariants.** Instances are listed under the same patient only if the ID, the issuer and the name all match. The
+//! records of one instance take at most [`RECORDS_BYTES_MAX`], plus the space that the caller allows for sequences. The
+//! caller must keep the DICOMDIR below 4 GiB, using the sizes that [`Directory::add`] returns.
+
+mod records;
 
 use std::collections::BTreeMap;
 
-use pacsvault_dicom::{
-    Beginning,
-    excerpt::{Key, Value, Values},
-};
 use pacsvault_model::ids::{ObjectKey, Uid};
 
-use crate::records::{ISSUER, Kind, Need, PATIENT, PATIENT_ID, PATIENT_NAME, SERIES, SERIES_UID, STUDY, STUDY_UID};
+use self::records::{Need, PATIENT, SERIES, STUDY};
+pub use self::records::{RecordType, condense};
+use crate::{
+    encoding::Encoding,
+    excerpt::{Key, Value, Values},
+    header::Beginning,
+    part10::FileMeta,
+    sop_class, tags, transfer_syntax,
+    writer::ElementWriter,
+};
 
 /// Longest text in a record; a name may have 194 characters.
 const TEXT_BYTES_MAX: usize = 256;
@@ -19,8 +28,7 @@ const TEXT_BYTES_MAX: usize = 256;
 pub const RECORDS_BYTES_MAX: u64 = 8 << 10;
 /// Offset of the next record, flag, and offset of the first one below, with the header of their item.
 const LINKS_BYTES: usize = 8 + 12 + 10 + 12;
-const DIRECTORY_CLASS: &str = "1.2.840.10008.1.3.10";
-const EXPLICIT_LITTLE: &str = "1.2.840.10008.1.2.1";
+/// The Implementation Class UID in the files of a file-set.
 const IMPLEMENTATION: &str = "2.25.171937428213740556120931207468409152613";
 
 /// The patients of a file-set, and all below them.
@@ -43,8 +51,11 @@ struct Record {
 pub struct Listed<'a> {
     /// Path within the file-set.
     pub file: &'a str,
+    /// The object key, which contains the study, series and instance UIDs.
     pub key: &'a ObjectKey,
+    /// The SOP Class UID.
     pub class: &'a str,
+    /// The Transfer Syntax UID.
     pub syntax: &'a str,
     /// What its record may take for sequences. Longer ones are left out: the file has them.
     pub sequences_bytes_max: usize,
@@ -55,8 +66,11 @@ impl Directory {
     pub fn add(&mut self, listed: &Listed<'_>, mut values: Values) -> u64 {
         let [study, series, instance] = [listed.key.study(), listed.key.series(), listed.key.instance()]
             .map(|uid| uid.map_or("", Uid::as_str).to_owned());
-        values.extend([(STUDY_UID, Value::Text(study.clone())), (SERIES_UID, Value::Text(series.clone()))]);
-        let said = [PATIENT_ID, ISSUER, PATIENT_NAME].map(|tag| values.get(&tag));
+        values.extend([
+            (tags::STUDY_INSTANCE_UID, Value::Text(study.clone())),
+            (tags::SERIES_INSTANCE_UID, Value::Text(series.clone())),
+        ]);
+        let said = [tags::PATIENT_ID, tags::ISSUER_OF_PATIENT_ID, tags::PATIENT_NAME].map(|tag| values.get(&tag));
         // Images that name nobody are one patient's only within their study.
         let patient = if said == [None; 3] { study.clone() } else { format!("{said:?}") };
         let (mut level, mut grown) = (&mut self.0, 0);
@@ -68,12 +82,15 @@ impl Directory {
             });
             level = &mut record.below;
         }
-        let kind = Kind::of(listed.class);
+        let kind = RecordType::of(listed.class);
         let whole = keys(kind, &values);
         values.retain(|_, value| matches!(value, Value::Text(_)));
         let plain = keys(kind, &values);
-        let references = [(0x0004_1510, listed.class), (0x0004_1511, &instance), (0x0004_1512, listed.syntax)];
-        let mut keys = references.map(|(tag, uid)| element(tag, "UI", uid.as_bytes())).concat();
+        let mut references = new_writer();
+        references.attribute(tags::REFERENCED_SOP_CLASS_UID_IN_FILE, listed.class.as_bytes());
+        references.attribute(tags::REFERENCED_SOP_INSTANCE_UID_IN_FILE, instance.as_bytes());
+        references.attribute(tags::REFERENCED_TRANSFER_SYNTAX_UID_IN_FILE, listed.syntax.as_bytes());
+        let mut keys = references.into_bytes();
         keys.extend(if whole.len() <= plain.len() + listed.sequences_bytes_max { whole } else { plain });
         let record = Record { kind: kind.name, file: Some(listed.file.to_owned()), keys, below: Records::new() };
         grown += record.bytes_max();
@@ -83,18 +100,21 @@ impl Directory {
 
     /// The DICOMDIR of the file-set `uid`, whose files lie in `folder` as seen from it.
     pub fn encode(&self, uid: &str, name: &str, folder: &str) -> Vec<u8> {
-        let mut out = header(DIRECTORY_CLASS, uid, EXPLICIT_LITTLE, 0);
+        let mut out = new_writer();
+        out.raw(&file_meta(sop_class::MEDIA_STORAGE_DIRECTORY, uid, transfer_syntax::EXPLICIT_LITTLE).encode());
         let id = &name[name.len().saturating_sub(16)..];
-        out.extend(element(0x0004_1130, "CS", id.to_ascii_uppercase().replace('-', "_").as_bytes()));
-        let roots = out.len();
-        out.extend([element(0x0004_1200, "UL", &[0; 4]), element(0x0004_1202, "UL", &[0; 4])].concat());
-        out.extend([element(0x0004_1212, "US", &[0; 2]), element(0x0004_1220, "SQ", &[])].concat());
-        let start = out.len();
+        out.attribute(tags::FILE_SET_ID, id.to_ascii_uppercase().replace('-', "_").as_bytes());
+        let roots = out.position();
+        out.element(tags::OFFSET_OF_THE_FIRST_DIRECTORY_RECORD_OF_THE_ROOT_DIRECTORY_ENTITY, *b"UL", &[0; 4]);
+        out.element(tags::OFFSET_OF_THE_LAST_DIRECTORY_RECORD_OF_THE_ROOT_DIRECTORY_ENTITY, *b"UL", &[0; 4]);
+        out.element(tags::FILE_SET_CONSISTENCY_FLAG, *b"US", &[0; 2]);
+        out.element(tags::DIRECTORY_RECORD_SEQUENCE, *b"SQ", &[]);
+        let start = out.position();
         let (first, last) = encode(&self.0, folder, &mut out);
-        for (at, number) in [(roots + 8, first), (roots + 20, last), (start - 4, out.len() - start)] {
+        for (at, number) in [(roots + 8, first), (roots + 20, last), (start - 4, out.position() - start)] {
             set(&mut out, at, number);
         }
-        out
+        out.into_bytes()
     }
 }
 
@@ -106,27 +126,25 @@ impl Record {
 }
 
 /// Appends the records of a level, each followed by those below it; answers the offsets of the first and the last.
-fn encode(level: &Records, folder: &str, out: &mut Vec<u8>) -> (usize, usize) {
+fn encode(level: &Records, folder: &str, out: &mut ElementWriter) -> (usize, usize) {
     let (mut first, mut last) = (0, 0);
     for record in level.values() {
-        let at = out.len();
+        let at = out.position();
         match last {
             0 => first = at,
             _ => set(out, last + 16, at),
         }
         last = at;
-        let file = record.file.iter().map(|file| format!("{folder}{file}").replace('/', "\\"));
-        out.extend(item(
-            &[
-                element(0x0004_1400, "UL", &[0; 4]),
-                element(0x0004_1410, "US", &[0xff; 2]),
-                element(0x0004_1420, "UL", &[0; 4]),
-                element(0x0004_1430, "CS", record.kind.as_bytes()),
-                file.flat_map(|id| element(0x0004_1500, "CS", id.as_bytes())).collect(),
-                record.keys.clone(),
-            ]
-            .concat(),
-        ));
+        let mut item = new_writer();
+        item.element(tags::OFFSET_OF_THE_NEXT_DIRECTORY_RECORD, *b"UL", &[0; 4]);
+        item.element(tags::RECORD_IN_USE_FLAG, *b"US", &[0xff; 2]);
+        item.element(tags::OFFSET_OF_REFERENCED_LOWER_LEVEL_DIRECTORY_ENTITY, *b"UL", &[0; 4]);
+        item.attribute(tags::DIRECTORY_RECORD_TYPE, record.kind.as_bytes());
+        if let Some(file) = &record.file {
+            item.attribute(tags::REFERENCED_FILE_ID, format!("{folder}{file}").replace('/', "\\").as_bytes());
+        }
+        item.raw(&record.keys);
+        out.item(&item.into_bytes());
         let (below, _) = encode(&record.below, folder, out);
         set(out, at + LINKS_BYTES - 4, below);
     }
@@ -137,29 +155,19 @@ fn encode(level: &Records, folder: &str, out: &mut Vec<u8>) -> (usize, usize) {
 /// Private Information (`SPEC: PS3.10 §7.1`), so that no stored byte changes.
 pub fn missing_header(beginning: &Beginning, class: &str, instance: &str) -> Vec<u8> {
     match usize::try_from(beginning.size_bytes) {
-        Ok(enclosed_bytes) if !beginning.is_whole => header(class, instance, &beginning.syntax, enclosed_bytes),
+        Ok(enclosed_bytes) if !beginning.is_whole => {
+            file_meta(class, instance, &beginning.syntax).encode_enclosing(enclosed_bytes)
+        }
         _ => Vec::new(),
     }
 }
 
-/// Preamble and meta group. The group goes on for `enclosed_bytes` behind them.
-fn header(class: &str, instance: &str, syntax: &str, enclosed_bytes: usize) -> Vec<u8> {
-    let mut group = element(0x0002_0001, "OB", &[0, 1]);
-    for (tag, uid) in [(0x02, class), (0x03, instance), (0x10, syntax), (0x12, IMPLEMENTATION)] {
-        group.extend(element(0x0002_0000 + tag, "UI", uid.as_bytes()));
-    }
-    if enclosed_bytes > 0 {
-        group.extend([element(0x0002_0100, "UI", IMPLEMENTATION.as_bytes()), element(0x0002_0102, "OB", &[])].concat());
-        let at = group.len() - 4;
-        set(&mut group, at, enclosed_bytes.next_multiple_of(2));
-        group.extend(vec![0; enclosed_bytes % 2]);
-    }
-    let length = element(0x0002_0000, "UL", &number(group.len() + enclosed_bytes));
-    [&[0; 128][..], b"DICM", &length, &group].concat()
+fn file_meta<'a>(class: &'a str, instance: &'a str, syntax: &'a str) -> FileMeta<'a> {
+    FileMeta { implementation_class_uid: IMPLEMENTATION, ..FileMeta::new(class, instance, syntax) }
 }
 
 /// The keys of a record, in the narrowest of ASCII, Latin-1 and UTF-8 that holds them: old workstations lack the last.
-fn keys(kind: &Kind, values: &Values) -> Vec<u8> {
+fn keys(kind: &RecordType, values: &Values) -> Vec<u8> {
     let made_up = |(key, need): &(Key, Need)| {
         let value = values.get(&key.tag).cloned().or(match need {
             Need::Value(text) => Some(Value::Text((*text).to_owned())),
@@ -174,8 +182,12 @@ fn keys(kind: &Kind, values: &Values) -> Vec<u8> {
         '\u{80}'..='\u{ff}' => (Some("ISO_IR 100"), latin1),
         _ => (Some("ISO_IR 192"), utf8),
     };
-    let declared = charset.map(|name| element(0x0008_0005, "CS", name.as_bytes())).unwrap_or_default();
-    [declared, data_set(&Vec::from_iter(kind.keys().map(|(key, _)| *key)), &own, text)].concat()
+    let mut out = new_writer();
+    if let Some(name) = charset {
+        out.attribute(tags::SPECIFIC_CHARACTER_SET, name.as_bytes());
+    }
+    out.raw(&data_set(&Vec::from_iter(kind.keys().map(|(key, _)| *key)), &own, text));
+    out.into_bytes()
 }
 
 type Encoder = fn(&str) -> Vec<u8>;
@@ -197,37 +209,36 @@ fn widest(values: &Values) -> char {
 }
 
 fn data_set(keys: &[Key], values: &Values, text: Encoder) -> Vec<u8> {
-    let one = |(tag, value): (&u32, &Value)| {
-        let key = keys.iter().find(|key| key.tag == *tag)?;
-        let bytes = match (value, key.vr) {
-            (Value::Items(items), _) => items.iter().flat_map(|it| item(&data_set(key.inside, it, text))).collect(),
-            (Value::Text(digits), "US") => digits.parse::<u16>().ok()?.to_le_bytes().into(),
-            (Value::Text(digits), "UL") => digits.parse::<u32>().ok()?.to_le_bytes().into(),
-            (Value::Text(words), _) => text(words),
-        };
-        Some(element(*tag, key.vr, &bytes))
-    };
-    values.iter().filter_map(one).flatten().collect()
+    let mut out = new_writer();
+    for (tag, value) in values {
+        let key = keys.iter().find(|key| key.tag == *tag);
+        if let Some(bytes) = key.and_then(|key| encode_value(key, value, text)) {
+            out.attribute(*tag, &bytes);
+        }
+    }
+    out.into_bytes()
 }
 
-/// One element, padded (`SPEC: PS3.5 §7.1.2`).
-fn element(tag: u32, vr: &str, value: &[u8]) -> Vec<u8> {
-    let [a, b, c, d] = tag.to_le_bytes();
-    let padding = vec![if vr == "UI" { 0 } else { b' ' }; value.len() % 2];
-    let length = number(value.len() + padding.len());
-    let is_long = matches!(vr, "OB" | "SQ" | "UC" | "UR" | "UT");
-    let length = if is_long { [&[0, 0], &length[..]].concat() } else { length[..2].to_vec() };
-    [&[c, d, a, b], vr.as_bytes(), &length, value, &padding].concat()
+/// Returns the bytes of a value, or `None` if its VR is a binary number and its text is not such a number.
+fn encode_value(key: &Key, value: &Value, text: Encoder) -> Option<Vec<u8>> {
+    Some(match (value, &key.vr()) {
+        (Value::Items(items), _) => {
+            let mut sequence = new_writer();
+            for item in items {
+                sequence.item(&data_set(key.inside, item, text));
+            }
+            sequence.into_bytes()
+        }
+        (Value::Text(digits), b"US") => digits.parse::<u16>().ok()?.to_le_bytes().into(),
+        (Value::Text(digits), b"UL") => digits.parse::<u32>().ok()?.to_le_bytes().into(),
+        (Value::Text(words), _) => text(words),
+    })
 }
 
-fn item(elements: &[u8]) -> Vec<u8> {
-    [&[0xfe, 0xff, 0x00, 0xe0], &number(elements.len()), elements].concat()
+fn new_writer() -> ElementWriter {
+    ElementWriter::new(Encoding::EXPLICIT_LITTLE)
 }
 
-fn number(number: usize) -> [u8; 4] {
-    u32::try_from(number).expect("a DICOMDIR is no larger than LIST_BYTES_MAX").to_le_bytes()
-}
-
-fn set(out: &mut [u8], at: usize, value: usize) {
-    out[at..at + 4].copy_from_slice(&number(value));
+fn set(out: &mut ElementWriter, at: usize, value: usize) {
+    out.patch_u32(at, u32::try_from(value).expect("the caller limits the size of a DICOMDIR"));
 }

@@ -1,6 +1,6 @@
-//! Transfer syntaxes: what is taken, how data sets are written in each, and what their frames are called on the web.
+//! The supported transfer syntaxes, with the encoding of their data sets and the media types of their frames.
 
-use crate::dataset::{EXPLICIT, Form, IMPLICIT};
+use crate::encoding::Encoding;
 
 /// Implicit VR Little Endian: what everybody understands.
 pub const IMPLICIT_LITTLE: &str = "1.2.840.10008.1.2";
@@ -13,7 +13,7 @@ pub const DEFLATED: &str = "1.2.840.10008.1.2.1.99";
 
 /// One transfer syntax.
 #[derive(Debug, Clone, Copy)]
-pub struct Syntax {
+pub struct TransferSyntax {
     /// Its UID.
     pub uid: &'static str,
     /// Its name.
@@ -27,12 +27,12 @@ pub struct Syntax {
 /// Media type of frames that no picture format names.
 pub const OCTETS: &str = "application/octet-stream";
 
-const fn row(uid: &'static str, name: &'static str, frame: &'static str, decodes: bool) -> Syntax {
-    Syntax { uid, name, frame, decodes }
+const fn row(uid: &'static str, name: &'static str, frame: &'static str, decodes: bool) -> TransferSyntax {
+    TransferSyntax { uid, name, frame, decodes }
 }
 
 /// All that is stored.
-pub const SYNTAXES: [Syntax; 44] = [
+pub const SYNTAXES: [TransferSyntax; 44] = [
     row(EXPLICIT_LITTLE, "Explicit VR Little Endian", OCTETS, true),
     row(IMPLICIT_LITTLE, "Implicit VR Little Endian", OCTETS, true),
     row(DEFLATED, "Deflated Explicit VR Little Endian", OCTETS, true),
@@ -135,13 +135,13 @@ pub const SYNTAXES: [Syntax; 44] = [
 ];
 
 /// The entry of a transfer syntax.
-pub fn syntax(uid: &str) -> Option<&'static Syntax> {
+pub fn lookup(uid: &str) -> Option<&'static TransferSyntax> {
     SYNTAXES.iter().find(|syntax| syntax.uid == uid)
 }
 
 /// Whether images in this syntax can be made visible, and written uncompressed.
 pub fn decodes(uid: &str) -> bool {
-    syntax(uid).is_some_and(|syntax| syntax.decodes)
+    lookup(uid).is_some_and(|syntax| syntax.decodes)
 }
 
 /// Whether pixel data are stored as they are shown.
@@ -149,12 +149,12 @@ pub fn is_plain(uid: &str) -> bool {
     [IMPLICIT_LITTLE, EXPLICIT_LITTLE, EXPLICIT_BIG, DEFLATED].contains(&uid)
 }
 
-/// How data sets are written; the usual form in syntaxes that nobody knows.
-pub fn form(uid: &str) -> Form {
+/// Returns the encoding of data sets in a transfer syntax. An unknown syntax is assumed to be Explicit VR Little Endian.
+pub fn encoding(uid: &str) -> Encoding {
     match uid {
         // The private syntax of GE is implicit, too, with pixel data of the other byte order.
-        IMPLICIT_LITTLE | "1.2.840.113619.5.2" => IMPLICIT,
-        EXPLICIT_BIG => Form { explicit: true, big_endian: true },
-        _ => EXPLICIT,
+        IMPLICIT_LITTLE | "1.2.840.113619.5.2" => Encoding::IMPLICIT_LITTLE,
+        EXPLICIT_BIG => Encoding::EXPLICIT_BIG,
+        _ => Encoding::EXPLICIT_LITTLE,
     }
 }

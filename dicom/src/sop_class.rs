@@ -1,4 +1,7 @@
-//! What is stored: SOP classes and transfer syntaxes of the standard (`SPEC: PS3.6 Annex A`).
+//! The storage SOP classes of the standard (`SPEC: PS3.6 Annex A`).
+
+/// The SOP class of a DICOMDIR (`SPEC: PS3.4 §I.4`).
+pub(crate) const MEDIA_STORAGE_DIRECTORY: &str = "1.2.840.10008.1.3.10";
 
 /// Storage SOP classes of the present standard.
 pub const STORAGE: [(&str, &str); 194] = [
