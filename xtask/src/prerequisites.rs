@@ -236,12 +236,6 @@ fi"#,
         tests: "(package(pacsvault-tests) & test(/^full_disks::/)) | (package(pacsvault-chaos-live) & \
                 test(/^interrupted::no_node_and_no_mount/))",
     },
-    Prerequisite {
-        name: "network namespaces",
-        probe: r#"test "$(id -u)" = 0 && true </dev/net/tun && ip netns add "pacsvault-probe-$$" && ip netns delete "pacsvault-probe-$$""#,
-        source: Source::Machine { requirement: "network namespaces require root, /dev/net/tun and iproute2" },
-        tests: "package(pacsvault-chaos-live) & kind(test) & test(/::namespaces::/)",
-    },
 ];
 
 impl Prerequisite {

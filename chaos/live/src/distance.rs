@@ -22,7 +22,7 @@ use pacsvault_testkit::{
 
 use crate::{
     driver::local::{Local, Options, Timings},
-    net::{self, SiteLatency},
+    net::SiteLatency,
     scenario::Topology,
 };
 
@@ -81,7 +81,7 @@ fn start(topology: &Topology, millis: u64, tmp: &Path) -> anyhow::Result<Local> 
         previous: None,
         small_disks: false,
         timings: Timings::Default,
-        wan: Some(&|hosts| net::proxy(hosts, &latency)),
+        latency: Some(&latency),
     })
 }
 

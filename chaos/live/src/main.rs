@@ -10,7 +10,6 @@ use std::{
     io::BufReader,
     path::{Path, PathBuf},
     process::ExitCode,
-    sync::Arc,
     time::Duration,
 };
 
@@ -22,10 +21,10 @@ use pacsvault_chaos_live::{
     driver::{
         Ability, Driver,
         kubectl::{self, Kubectl},
-        local::{Local, MakeWan, Options, Timings},
+        local::{Local, Options, Timings},
     },
     interrupt::{Interrupt, Interrupted},
-    net::{self, Host, SiteLatency, Wan, speed},
+    net::{SiteLatency, speed},
     record::{Link, Run},
     report,
     scenario::{self, ALWAYS, Scenario, Topology},
@@ -83,19 +82,9 @@ fn start(command: Command) -> anyhow::Result<bool> {
         Command::Play(options) => play(&options),
         Command::Attach(attach) => attach.run(),
         Command::Report(report) => report.run(),
-        Command::Networks => speed::measure(&std::env::current_exe()?).map(|()| true),
+        Command::Networks => speed::measure().map(|()| true),
         Command::Distance => distance::measure(&std::env::temp_dir()).map(|()| true),
-        Command::Echo { address } => speed::echo(&address).map(|()| true),
-        Command::HoldNetwork => hold_network().map(|()| true),
     }
-}
-
-fn hold_network() -> anyhow::Result<()> {
-    let wan = net::namespaces(&[Host { name: "a1".to_owned(), site: "a".to_owned() }], &SiteLatency::new())?;
-    let _echo = speed::Echo::start(&*wan, "a1", &std::env::current_exe()?)?;
-    println!("{}", wan.place("a1").namespace.as_deref().unwrap_or_default());
-    std::io::copy(&mut std::io::stdin(), &mut std::io::sink())?;
-    Ok(())
 }
 
 fn check(path: &Path, json: bool) -> anyhow::Result<bool> {
@@ -136,7 +125,6 @@ fn run(options: &options::Run) -> anyhow::Result<bool> {
     let bin = fs::canonicalize(options.bin_dir.clone().map_or_else(bin_dir, Ok)?)?;
     fs::create_dir_all(&out).with_context(|| format!("cannot create {}", out.display()))?;
     eprintln!("Running {} for {minutes} min with seed {seed}, using the binaries in {}", scenario.name, bin.display());
-    let make: MakeWan<'_> = &|hosts| wan(network, hosts, &latency);
     let previous = if scenario.previous { Some(previous_dir()?) } else { None };
     let sha256 = sha256(&bin.join("pacsvault-node"))?;
     // Until the load begins a signal ends this process by itself, and guardians clean up: nobody was promised anything.
@@ -147,7 +135,7 @@ fn run(options: &options::Run) -> anyhow::Result<bool> {
         previous,
         small_disks: scenario.small_disks,
         timings: options.timings,
-        wan: (network != Network::Direct).then_some(make),
+        latency: (network != Network::Direct).then_some(&latency),
     })?;
     let dir = local.bed.cluster.dir.clone();
     // Kept until it is known that nobody needs it.
@@ -269,14 +257,6 @@ fn latencies(topology: &Topology, asked: &[(String, String, Duration)]) -> anyho
         }
     }
     Ok(latency)
-}
-
-fn wan(network: Network, hosts: &[Host], latency: &SiteLatency) -> anyhow::Result<Arc<dyn Wan>> {
-    match network {
-        Network::Proxy => net::proxy(hosts, latency),
-        Network::Namespaces => net::namespaces(hosts, latency),
-        Network::Direct => bail!("cannot emulate a network with --network direct"),
-    }
 }
 
 /// Where the programs are that a cluster begins with when it is upgraded.

@@ -26,13 +26,13 @@ const ENDS: &str = "Exit codes:\n  0      All checks passed\n  1      A check fa
 const INTERRUPTS: &str =
     "The first Ctrl-C or SIGTERM reverts all faults and ends the command. A second signal exits immediately.";
 
-const ENDS_HERE: &str = "In both cases, the node processes, mounts and network namespaces are removed.";
+const ENDS_HERE: &str = "In both cases, the node processes and mounts are removed.";
 
 const ENDS_THERE: &str = "After an immediate exit, NetworkPolicies and paused nodes remain in the cluster. To revert \
                           them, run `pacsvault-chaos inject --clean --namespace NAMESPACE`.";
 
 const RUN: &str = "Examples:\n  pacsvault-chaos run site-outage --seed 7 --minutes 5\n  pacsvault-chaos run \
-                   full-cluster-crash --network namespaces --latency a:b=40ms --latency a:c=90ms";
+                   full-cluster-crash --latency a:b=40ms --latency a:c=90ms";
 
 const PLAY: &str =
     "Example:\n  pacsvault-chaos game-day site-outage --config client.toml --namespace pacsvault --minutes 10";
@@ -68,21 +68,12 @@ pub enum Command {
     Attach(Attach),
     /// Regenerate the HTML reports of previous runs, and write an index page
     Report(Report),
-    /// Measure the throughput and round-trip time of the emulated networks
+    /// Measure the throughput and round-trip time of the emulated network
     #[command(name = "bench-network")]
     Networks,
     /// Measure writes, reads and repair at round-trip times of 0, 20, 50 and 100 ms between sites
     #[command(name = "bench-latency")]
     Distance,
-    /// Run a TCP echo server for `bench-network` and for tests
-    #[command(hide = true)]
-    Echo {
-        /// Address to listen on
-        address: String,
-    },
-    /// Create network namespaces for tests, print the name of one, and keep them until standard input is closed
-    #[command(hide = true)]
-    HoldNetwork,
     /// List the scenarios.
     List {
         /// Print the result as JSON
@@ -195,10 +186,8 @@ pub enum Way {
 /// How sites reach each other.
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum Network {
-    /// A TCP proxy on every link; does not require root
+    /// A TCP proxy on every link emulates latency, loss and partitions
     Proxy,
-    /// A network namespace for each host, with real packet loss; requires root
-    Namespaces,
     /// No emulation; network faults are unavailable
     Direct,
 }
@@ -293,7 +282,7 @@ mod tests {
 
     #[test]
     fn the_command_that_repeats_a_run_means_the_same() {
-        let line = "pacsvault-chaos run witness-loss --seed 7 --minutes 0.5 --network namespaces --latency a:b=40ms \
+        let line = "pacsvault-chaos run witness-loss --seed 7 --minutes 0.5 --network proxy --latency a:b=40ms \
                     --timings default --nodes-per-site 3";
         let again = |line: &str| match parsed(line).expect("a command").command {
             Command::Run(run) => run.command(7),

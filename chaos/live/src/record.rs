@@ -25,7 +25,7 @@ pub struct Run {
     pub program: Program,
     /// What it ran on.
     pub machine: String,
-    /// `proxy`, `namespaces`, `direct` or `kubernetes`.
+    /// `proxy`, `direct` or `kubernetes`.
     pub network: String,
     /// Protection profile of what is stored.
     pub profile: String,

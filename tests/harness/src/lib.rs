@@ -39,8 +39,6 @@ pub struct Seat {
     pub ops: String,
     /// Address that its own connections come from.
     pub source: Option<IpAddr>,
-    /// Network namespace that it runs in, which needs root.
-    pub namespace: Option<String>,
 }
 
 /// A node that is to be.
@@ -68,8 +66,6 @@ pub struct Node {
     pub advertise: String,
     /// Operations address.
     pub ops: String,
-    /// Network namespace that it runs in.
-    pub namespace: Option<String>,
     /// Its configuration file.
     pub config: PathBuf,
     /// What it logs.
@@ -129,7 +125,7 @@ fn seated(members: &[Member]) -> anyhow::Result<Vec<(&Member, Seat)>> {
     let pairs = members.iter().zip(ports.chunks_exact(2));
     let seat = |ports: &[u16]| {
         let [bind, ops] = [0, 1].map(|at| format!("127.0.0.1:{}", ports[at]));
-        Seat { advertise: bind.clone(), bind, ops, source: None, namespace: None }
+        Seat { advertise: bind.clone(), bind, ops, source: None }
     };
     Ok(pairs.map(|(member, ports)| (member, member.seat.clone().unwrap_or_else(|| seat(ports)))).collect())
 }
@@ -231,7 +227,6 @@ impl Cluster {
             address: seat.bind.clone(),
             advertise: seat.advertise.clone(),
             ops: seat.ops.clone(),
-            namespace: seat.namespace.clone(),
             config,
             bin: None,
             environment: Vec::new(),
@@ -343,14 +338,7 @@ impl Cluster {
         for node in self.nodes.iter_mut().filter(|node| which(node) && node.child.is_none()) {
             let log = File::options().create(true).append(true).open(&node.log)?;
             let program = node.bin.as_ref().unwrap_or(&bin).join("pacsvault-node");
-            let mut command = match &node.namespace {
-                None => Command::new(program),
-                Some(namespace) => {
-                    let mut command = Command::new("ip");
-                    command.args(["netns", "exec", namespace]).arg(program);
-                    command
-                }
-            };
+            let mut command = Command::new(program);
             command.arg("--config").arg(&node.config).stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
             command.envs(node.environment.iter().map(|(name, value)| (name, value))).process_group(0);
             node.child = Some(command.spawn().with_context(|| format!("cannot start node {}", node.name))?);

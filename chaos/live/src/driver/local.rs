@@ -8,7 +8,6 @@ use std::{
     fs,
     path::PathBuf,
     process::Command,
-    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -29,7 +28,7 @@ use rustix::process::{Pid, Resource, Rlimit, prlimit};
 
 use super::{Ability, Driver, Inject};
 use crate::{
-    net::{Conditions, Host, Traffic, Wan},
+    net::{Conditions, Host, ProxyNetwork, SiteLatency, Traffic},
     record::NodeInfo,
     runner::Limits,
     scenario::Topology,
@@ -49,9 +48,6 @@ const SPARE: usize = 8;
 const OLDER: &str = "older";
 /// How long nodes have to stop in order before their volumes are opened.
 const STOP_WITHIN: Duration = Duration::from_secs(30);
-
-/// Makes the network of a run for its hosts.
-pub type MakeWan<'a> = &'a dyn Fn(&[Host]) -> anyhow::Result<Arc<dyn Wan>>;
 
 /// How soon nodes find out about outages, and heal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -107,15 +103,15 @@ pub struct Options<'a> {
     pub small_disks: bool,
     /// How soon nodes find out about outages.
     pub timings: Timings,
-    /// Makes the network; `None`: processes talk directly.
-    pub wan: Option<MakeWan<'a>>,
+    /// The latency of the emulated network, or `None` to let the processes connect directly.
+    pub latency: Option<&'a SiteLatency>,
 }
 
 /// The driver.
 pub struct Local {
     /// The cluster.
     pub bed: Bed,
-    wan: Option<Arc<dyn Wan>>,
+    wan: Option<ProxyNetwork>,
     /// Nodes that each site can ever have.
     seats: BTreeMap<String, usize>,
     small: BTreeMap<String, usize>,
@@ -137,10 +133,7 @@ impl Local {
     pub fn start(options: &Options) -> anyhow::Result<Self> {
         let topology = options.topology;
         let tmp = options.tmp.to_str().context("the path of the temporary directory is not valid UTF-8")?;
-        let wan = match options.wan {
-            Some(make) => Some(make(&hosts(topology))?),
-            None => None,
-        };
+        let wan = options.latency.map(|latency| ProxyNetwork::start(&hosts(topology), latency)).transpose()?;
         let names = topology.sites.iter().flat_map(|(site, names)| names.iter().map(move |name| (site, name)));
         let member = |(site, name): (&String, &String)| Member {
             name: name.clone(),
@@ -234,7 +227,7 @@ impl Local {
 
     /// Name of the network.
     pub fn network(&self) -> &'static str {
-        self.wan.as_ref().map_or("direct", |wan| wan.name())
+        if self.wan.is_some() { "proxy" } else { "direct" }
     }
 
     /// Has nodes stop in order, and remembers those that did not.
@@ -402,7 +395,7 @@ impl Driver for Local {
     }
 
     fn traffic(&self) -> Option<Traffic> {
-        self.wan.as_ref().map(|wan| wan.traffic())
+        self.wan.as_ref().map(ProxyNetwork::traffic)
     }
 
     fn panics(&self) -> anyhow::Result<Option<Vec<String>>> {

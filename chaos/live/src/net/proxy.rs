@@ -1,13 +1,14 @@
-//! The network without rights: each node is dialled at a relay on loopback, and the caller's address tells the link.
+//! The emulated network. Each node is dialed through a relay on the loopback interface, and the caller's source address
+//! identifies the link.
 //!
-//! **Invariants.** A connection is made only while both directions of its link are open, and costs a round trip: a cut link
-//! answers nobody. A cut freezes what is under way and resets nothing. Ports are held from the beginning, so that two runs on
-//! one machine never meet.
+//! **Invariants.** A connection is established only while both directions of its link are open, and takes one round
+//! trip. Cutting a link stalls the data in flight and resets no connection. Ports are held from the start, so that two
+//! runs on one machine cannot collide.
 //!
-//! What it cannot show: a caller's `connect` succeeds at once even when the link is cut (only the answer never comes), and
-//! TCP's own congestion control does not see delay or loss. [`super::namespaces()`] has neither limit.
+//! **Limits.** A caller's `connect` succeeds immediately even if the link is cut; only the response never arrives. TCP
+//! congestion control sees neither delay nor loss.
 //!
-//! Addresses: node `n` of site `s` listens on `127.20.s.n`, is dialled at `127.30.s.n`; clients are `127.20.s.200` and up.
+//! Node `n` of site `s` listens on `127.20.s.n` and is dialed at `127.30.s.n`. Clients use `127.20.s.200` and above.
 
 use std::{
     collections::BTreeMap,
@@ -17,6 +18,7 @@ use std::{
 };
 
 use anyhow::{Context, bail};
+use pacsvault_harness::Seat;
 use tokio::{
     net::{TcpListener, TcpSocket, TcpStream},
     runtime::Runtime,
@@ -25,9 +27,9 @@ use tokio::{
 };
 
 use super::{
-    Conditions, Host, Seat, SiteLatency, Wan,
+    conditions::Conditions,
     flow::{End, Meters, Way, carry, jitter, lateness},
-    table::{Control, Numbers, Table, is_client},
+    table::{Control, Host, Numbers, SiteLatency, Table, is_client},
     tally::{Tally, Traffic},
 };
 
@@ -44,8 +46,8 @@ const ACCEPT_LIMIT: Duration = Duration::from_secs(60);
 /// Connections that wait to be accepted.
 const BACKLOG: u32 = 1_024;
 
-/// The relays.
-pub struct Proxy {
+/// An emulated wide-area network. Dropping it stops all of its relays.
+pub struct ProxyNetwork {
     places: BTreeMap<String, Seat>,
     control: Control,
     table: watch::Sender<Arc<Table>>,
@@ -68,8 +70,11 @@ struct Relay {
     node: SocketAddr,
 }
 
-impl Proxy {
+impl ProxyNetwork {
     /// Opens the relays of all nodes among `hosts`.
+    ///
+    /// # Errors
+    /// Fails if two hosts have the same name, there are too many hosts, or no port is free.
     pub fn start(hosts: &[Host], latency: &SiteLatency) -> anyhow::Result<Self> {
         let numbers = Numbers::new(hosts, latency)?;
         allow_many_files()?;
@@ -83,7 +88,6 @@ impl Proxy {
                 advertise: format!("127.30.{site}.{own}:{port}"),
                 ops: format!("{source}:{}", port + 1),
                 source: Some(source),
-                namespace: None,
             };
             callers.insert(source, number);
             places.insert(host.name, seat);
@@ -113,31 +117,39 @@ impl Proxy {
     fn enforce(&self, table: Table) {
         self.table.send_replace(Arc::new(table));
     }
-}
 
-impl Wan for Proxy {
-    fn place(&self, host: &str) -> &Seat {
+    /// Returns the addresses of a host.
+    ///
+    /// # Panics
+    /// Panics if the network was not started with this host.
+    pub fn place(&self, host: &str) -> &Seat {
         self.places.get(host).expect("a host that the network was made with")
     }
 
-    fn apply(&self, conditions: &Conditions) -> anyhow::Result<()> {
+    /// Replaces the current conditions.
+    ///
+    /// # Errors
+    /// Fails without changing anything if a host is unknown or a value is out of range.
+    pub fn apply(&self, conditions: &Conditions) -> anyhow::Result<()> {
         self.control.apply(conditions, |table| self.enforce(table))
     }
 
-    fn reset(&self, from: &str, to: &str) -> anyhow::Result<()> {
+    /// Resets both ends of the connections from one host to another, like a firewall that has lost its state. New
+    /// connections can be established afterward.
+    ///
+    /// # Errors
+    /// Fails if a host is unknown.
+    pub fn reset(&self, from: &str, to: &str) -> anyhow::Result<()> {
         self.control.reset(from, to, |table| self.enforce(table))
     }
 
-    fn traffic(&self) -> Traffic {
+    /// Returns the traffic that each link has delivered since the network started.
+    pub fn traffic(&self) -> Traffic {
         self.tally.read(self.control.numbers())
-    }
-
-    fn name(&self) -> &'static str {
-        "proxy"
     }
 }
 
-impl Drop for Proxy {
+impl Drop for ProxyNetwork {
     fn drop(&mut self) {
         // Not waited for: this may run inside another runtime.
         self.runtime.take().into_iter().for_each(Runtime::shutdown_background);

@@ -1,20 +1,20 @@
-//! How fast the emulated networks are: an echo at a node, asked from a client's address.
+//! Measures the throughput and round-trip time of the emulated network with an echo server.
 //!
-//! **Invariants.** What comes back is compared with what was sent: a network that is fast and wrong is an error.
+//! **Invariants.** The echoed data is compared with the data that was sent, and a difference is an error.
 
 use std::{
     io::{self, Read, Write},
     net::{IpAddr, SocketAddr, TcpListener, TcpStream},
-    path::Path,
-    process::{Child, Command, Stdio},
-    sync::Arc,
     thread,
     time::{Duration, Instant},
 };
 
-use anyhow::{Context, ensure};
+use anyhow::ensure;
 
-use super::{Host, SiteLatency, Wan};
+use super::{
+    proxy::ProxyNetwork,
+    table::{Host, SiteLatency},
+};
 
 /// Bytes sent through a network, which come back.
 const BULK_BYTES: usize = 256 << 20;
@@ -28,18 +28,14 @@ const FAR: Duration = Duration::from_millis(20);
 const DIAL_WITHIN: Duration = Duration::from_secs(2);
 /// How long an answer may take.
 const ANSWER_WITHIN: Duration = Duration::from_secs(60);
-/// What an echo says once it can be called.
-const READY: &str = "listens\n";
 
-/// Sends back whatever comes in at `address`, for as long as the process lives. Says when it can be called.
+/// Starts an echo server at the address of `host`. It runs until this process exits.
 ///
 /// # Errors
-/// The address is not free.
-pub fn echo(address: &str) -> anyhow::Result<()> {
-    let listener = TcpListener::bind(address).with_context(|| format!("cannot listen on {address}"))?;
-    print!("{READY}");
-    io::stdout().flush()?;
-    serve(&listener);
+/// Fails if the address is in use.
+pub fn start_echo_server(network: &ProxyNetwork, host: &str) -> io::Result<()> {
+    let listener = TcpListener::bind(&network.place(host).bind)?;
+    thread::spawn(move || serve(&listener));
     Ok(())
 }
 
@@ -51,47 +47,6 @@ fn serve(listener: &TcpListener) {
             let mut back = stream.try_clone()?;
             io::copy(&mut stream, &mut back)
         });
-    }
-}
-
-/// A host that sends back what it is sent.
-pub struct Echo(Option<Child>);
-
-impl Echo {
-    /// At a host of the network: in this process, or, where its namespace is another stack, as `program echo ADDRESS` there.
-    ///
-    /// # Errors
-    /// The address is not free, or the program does not start.
-    pub fn start(wan: &dyn Wan, host: &str, program: &Path) -> anyhow::Result<Self> {
-        let place = wan.place(host);
-        let Some(namespace) = &place.namespace else {
-            let listener = TcpListener::bind(&place.bind)?;
-            thread::spawn(move || serve(&listener));
-            return Ok(Self(None));
-        };
-        let mut command = Command::new("ip");
-        command.args(["netns", "exec", namespace]).arg(program).args(["echo", &place.bind]);
-        let mut child = command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn()?;
-        let mut out = child.stdout.take().context("cannot open the standard output of the echo server")?;
-        let started = Self(Some(child));
-        let mut told = [0; READY.len()];
-        out.read_exact(&mut told).with_context(|| format!("the echo server on {host} exited before it was ready"))?;
-        ensure!(
-            told == *READY.as_bytes(),
-            "unexpected output from the echo server on {host}: {}",
-            String::from_utf8_lossy(&told)
-        );
-        Ok(started)
-    }
-}
-
-impl Drop for Echo {
-    fn drop(&mut self) {
-        if let Some(child) = &mut self.0 {
-            // One that has ended already is as good.
-            let _ = child.kill();
-            let _ = child.wait();
-        }
     }
 }
 
@@ -156,11 +111,11 @@ pub fn hear(stream: &mut TcpStream, limit: Duration) -> io::Result<()> {
     if back == *b"word" { Ok(()) } else { Err(io::Error::other("the echoed data does not match the sent data")) }
 }
 
-/// Measures the machine without a network in between, and each network that works here. Tells in lines.
+/// Measures a direct loopback connection and the emulated network, and prints the results.
 ///
 /// # Errors
-/// A network cannot be made, or brings something else back.
-pub fn measure(program: &Path) -> anyhow::Result<()> {
+/// Fails if the network cannot be started or returns different data.
+pub fn measure() -> anyhow::Result<()> {
     let listener = TcpListener::bind("127.0.0.1:0")?;
     let direct = listener.local_addr()?.to_string();
     thread::spawn(move || serve(&listener));
@@ -169,20 +124,13 @@ pub fn measure(program: &Path) -> anyhow::Result<()> {
     let host = |name: &str| Host { name: name.to_owned(), site: name.trim_start_matches("client-")[..1].to_owned() };
     let hosts = ["a1", "b1", "client-a"].map(host);
     let latency = SiteLatency::from([(("a".to_owned(), "b".to_owned()), FAR)]);
-    through(&super::proxy(&hosts, &latency)?, program)?;
-    match super::namespaces_refused() {
-        Some(why) => println!("namespaces  skipped: {why}"),
-        None => through(&super::namespaces(&hosts, &latency)?, program)?,
-    }
-    Ok(())
-}
-
-fn through(wan: &Arc<dyn Wan>, program: &Path) -> anyhow::Result<()> {
-    let _echoes = [Echo::start(&**wan, "a1", program)?, Echo::start(&**wan, "b1", program)?];
-    let open = |to: &str| dial(wan.place("client-a").source, &wan.place(to).advertise);
-    bulk(wan.name(), || open("a1"))?;
-    words(wan.name(), WORDS, "no added latency", open("a1")?)?;
-    words(wan.name(), FAR_WORDS, "20 ms one-way latency", open("b1")?)
+    let network = ProxyNetwork::start(&hosts, &latency)?;
+    start_echo_server(&network, "a1")?;
+    start_echo_server(&network, "b1")?;
+    let open = |to: &str| dial(network.place("client-a").source, &network.place(to).advertise);
+    bulk("proxy", || open("a1"))?;
+    words("proxy", WORDS, "no added latency", open("a1")?)?;
+    words("proxy", FAR_WORDS, "20 ms one-way latency", open("b1")?)
 }
 
 fn bulk(name: &str, open: impl FnOnce() -> io::Result<TcpStream>) -> anyhow::Result<()> {

@@ -11,12 +11,24 @@ use std::{
 
 use anyhow::{Context, bail};
 
-use super::{Conditions, Host, LinkState, SiteLatency};
+use super::conditions::{Conditions, LinkState};
 
 /// Smallest number of a client within its site; nodes count from 1.
 const FIRST_CLIENT: u8 = 200;
 /// Prefix of the names of clients.
 const CLIENT: &str = "client-";
+
+/// Someone on the network: a node, or the load generator's client of a site.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Host {
+    /// Such as `a1`. A name that begins with `client-` is a client's: it is given an address and listens nowhere.
+    pub name: String,
+    /// Such as `a`.
+    pub site: String,
+}
+
+/// One way latency between sites; a pair that is given in one order only has it both ways, absent pairs have none.
+pub type SiteLatency = BTreeMap<(String, String), Duration>;
 
 /// One direction between two hosts.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

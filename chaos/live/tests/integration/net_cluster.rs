@@ -1,4 +1,4 @@
-//! A cluster of three sites on each emulated network: it works, and losing a site costs a pause of writes at most.
+//! Tests that a cluster works on the emulated network, and that the loss of a site at most pauses writes.
 
 use std::{fs, path::PathBuf, time::Duration};
 
@@ -6,9 +6,9 @@ use anyhow::{Context, ensure};
 use pacsvault_chaos_live::{
     driver::{
         Driver,
-        local::{Local, MakeWan, Options, Timings},
+        local::{Local, Options, Timings},
     },
-    net::{self, Conditions, SiteLatency},
+    net::{Conditions, SiteLatency},
     scenario::Topology,
 };
 use pacsvault_client::{Client, Mode, Source};
@@ -19,7 +19,7 @@ use pacsvault_testkit::{Operator, bed::bin_dir};
 const WAY: Duration = Duration::from_millis(10);
 const PATIENCE: Duration = Duration::from_secs(60);
 
-fn cluster(topology: &Topology, make: MakeWan<'_>) -> anyhow::Result<Local> {
+fn cluster(topology: &Topology, latency: &SiteLatency) -> anyhow::Result<Local> {
     Local::start(&Options {
         topology,
         bin: bin_dir()?,
@@ -27,7 +27,7 @@ fn cluster(topology: &Topology, make: MakeWan<'_>) -> anyhow::Result<Local> {
         previous: None,
         small_disks: false,
         timings: Timings::Default,
-        wan: Some(make),
+        latency: Some(latency),
     })
 }
 
@@ -46,9 +46,10 @@ fn round(local: &Local, client: &Client, number: u32) -> anyhow::Result<()> {
     })
 }
 
-fn works_and_outlives_a_site(make: MakeWan<'_>) -> anyhow::Result<()> {
+#[test]
+fn cluster_survives_site_loss() -> anyhow::Result<()> {
     let topology = Topology::new(3, 2, false);
-    let mut local = cluster(&topology, make)?;
+    let mut local = cluster(&topology, &latency())?;
     for node in &local.bed.cluster.nodes {
         let pid = local.bed.cluster.pid(&node.name).context("runs")?;
         let program = fs::read_to_string(format!("/proc/{pid}/comm"))?;
@@ -75,28 +76,10 @@ fn latency() -> SiteLatency {
     [pair("a", "b"), pair("a", "c"), pair("b", "c")].into_iter().collect()
 }
 
-mod proxy {
-    use super::*;
-
-    #[test]
-    fn cluster_survives_site_loss() -> anyhow::Result<()> {
-        works_and_outlives_a_site(&|hosts| net::proxy(hosts, &latency()))
-    }
-}
-
-mod namespaces {
-    use super::*;
-
-    #[test]
-    fn cluster_survives_site_loss() -> anyhow::Result<()> {
-        works_and_outlives_a_site(&|hosts| net::namespaces(hosts, &latency()))
-    }
-}
-
 #[test]
 fn two_sites_and_a_witness_are_a_cluster_by_plan() -> anyhow::Result<()> {
     let topology = Topology::new(2, 3, true);
-    let local = cluster(&topology, &|hosts| net::proxy(hosts, &SiteLatency::new()))?;
+    let local = cluster(&topology, &SiteLatency::new())?;
     let layout = local.bed.layout()?;
     let witness = layout.nodes.values().find(|node| node.name.as_str() == "c1").context("the witness is a member")?;
     ensure!(!layout.volumes.values().any(|volume| volume.node == witness.id), "the witness stores");
