@@ -1,4 +1,4 @@
-//! Commands that need no cluster of ours: reports over runs, and game days on a cluster that is there.
+//! The `inject` command, which injects faults into an existing cluster for a fixed time.
 //!
 //! **Invariants.** What a game day breaks is lifted when its time is over, on Ctrl-C and SIGTERM, and when a step fails. Nothing is
 //! broken before everything that was asked for is known to be possible.
@@ -16,37 +16,7 @@ use crate::{
     interrupt::Interrupt,
     net::{Conditions, LinkState},
     record::NodeInfo,
-    report,
 };
-
-/// Makes pages anew and an index over them.
-#[derive(Debug, Args)]
-pub struct Report {
-    /// Output directories of runs, or directories that contain them
-    #[arg(required = true)]
-    dirs: Vec<PathBuf>,
-    /// Path of the index page to write
-    #[arg(long, value_name = "FILE", default_value = "index.html")]
-    out: PathBuf,
-}
-
-impl Report {
-    /// True when every run passed.
-    ///
-    /// # Errors
-    /// No run is found, or a file cannot be written.
-    pub fn run(&self) -> anyhow::Result<bool> {
-        let index = report::write_index(&self.dirs, &self.out)?;
-        println!(
-            "Indexed {} runs ({} failed, {} unreadable) in {}",
-            index.runs,
-            index.failed,
-            index.unreadable,
-            self.out.display()
-        );
-        Ok(index.failed == 0 && index.unreadable == 0)
-    }
-}
 
 /// Breaks a cluster on Kubernetes for a while.
 #[derive(Debug, Args)]

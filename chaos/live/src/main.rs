@@ -81,7 +81,7 @@ fn start(command: Command) -> anyhow::Result<bool> {
         Command::Run(options) => run(&options),
         Command::Play(options) => play(&options),
         Command::Attach(attach) => attach.run(),
-        Command::Report(report) => report.run(),
+        Command::Report { dirs } => report::regenerate(&dirs),
         Command::Networks => speed::measure().map(|()| true),
         Command::Distance => distance::measure(&std::env::temp_dir()).map(|()| true),
     }
@@ -278,7 +278,7 @@ fn tell(run: &Run, out: &Path, json: bool) -> anyhow::Result<()> {
     let totals = &run.totals;
     eprintln!(
         "{}: {} faults injected\nWrites: {} acknowledged, {} with unknown outcome, {} rejected\nReads: {} \
-         verified\nLongest gap: {} ms for writes, {} ms for reads\nReport: {}",
+         verified\nLongest gap: {} ms for writes, {} ms for reads\nSummary: {}\nTimeline: {}",
         if run.passed { "PASSED" } else { "FAILED" },
         totals.faults,
         totals.counts.writes_acked,
@@ -287,7 +287,8 @@ fn tell(run: &Run, out: &Path, json: bool) -> anyhow::Result<()> {
         totals.counts.reads_ok,
         totals.longest_without_writes_ms,
         totals.longest_without_reads_ms,
-        out.join(report::PAGE_NAME).display()
+        out.join(report::SUMMARY_NAME).display(),
+        out.join(report::TIMELINE_NAME).display()
     );
     if !run.passed {
         eprintln!("Failed checks:");

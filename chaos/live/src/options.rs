@@ -9,11 +9,7 @@ use clap::{
     Args, Parser, Subcommand, ValueEnum,
     builder::{PossibleValue, PossibleValuesParser, TypedValueParser},
 };
-use pacsvault_chaos_live::{
-    driver::local::Timings,
-    gameday::{Attach, Report},
-    scenario,
-};
+use pacsvault_chaos_live::{driver::local::Timings, gameday::Attach, scenario};
 
 /// Longest run: a day.
 const MINUTES_MAX: f64 = 1_440.0;
@@ -66,8 +62,12 @@ pub enum Command {
     /// Inject faults into a cluster on Kubernetes for a fixed time, without a workload or checks
     #[command(name = "inject", after_help = format!("{INJECT}\n\n{INTERRUPTS} {ENDS_THERE}\n\n{ENDS}"))]
     Attach(Attach),
-    /// Regenerate the HTML reports of previous runs, and write an index page
-    Report(Report),
+    /// Print the verdicts of previous runs, and regenerate their summaries and timelines
+    Report {
+        /// Output directories of runs, or directories that contain them
+        #[arg(required = true)]
+        dirs: Vec<PathBuf>,
+    },
     /// Measure the throughput and round-trip time of the emulated network
     #[command(name = "bench-network")]
     Networks,

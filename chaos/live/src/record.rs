@@ -71,6 +71,14 @@ pub struct Run {
     pub passed: bool,
 }
 
+impl Run {
+    /// Returns whether the run may be reported as passed. A record that contains a failed check, or no check at all, is
+    /// never reported as passed, regardless of its `passed` field.
+    pub fn is_verified_pass(&self) -> bool {
+        self.passed && !self.checks.is_empty() && self.checks.iter().all(|check| check.passed)
+    }
+}
+
 /// What is said of a fault whose effect another one hides, as when all that it would kill are down already.
 pub const HIDDEN: &str = "masked by another fault";
 

@@ -95,7 +95,7 @@ struct Course<'a> {
 }
 
 impl Stage {
-    /// Plays a scenario to its end and judges it. Record and page are written.
+    /// Plays a scenario to its end and judges it. Writes the record and the report.
     ///
     /// # Errors
     /// The driver cannot do what the scenario asks for, or the record cannot be written.

@@ -1,74 +1,108 @@
-//! What people read of a run: `run.json`, one page `report.html` that needs nothing else, and an index over many runs.
+//! Writes the results of a run to its output directory: the record as JSON, a plain-text summary and a timeline picture.
 //!
-//! **Invariants.**
-//! - A page loads nothing from anywhere and is whole without its script: every figure of the plot is in a table too.
-//! - Nothing of a record is markup: every text is escaped where it enters a page.
-//! - A page shows what the record says and judges nothing by itself, but for this: a run whose record holds a failed check, or none
-//!   at all, is never shown as passed.
-//! - Files appear whole under their names, or not at all.
-//!
-//! Modules: `page` (the report), `plot` (its timeline), `lanes` (bars of faults), `series` (samples made fewer), `tables`,
-//! `index` (many runs), `numbers` (figures as words).
+//! **Invariants.** The summary and the timeline are derived from the record alone, so they can be regenerated at any
+//! time. Each file is replaced atomically.
 
-mod index;
-mod lanes;
-mod numbers;
-mod page;
-mod plot;
-mod series;
-mod tables;
-
-#[cfg(test)]
-mod fixture;
+mod summary;
 #[cfg(test)]
 mod tests;
+mod timeline;
 
 use std::{
+    collections::BTreeSet,
     fs,
     path::{Path, PathBuf},
 };
 
-use anyhow::Context;
-pub use index::write_index;
+use anyhow::{Context, ensure};
 use pacsvault_files::Taken;
 
+use self::{summary::Summary, timeline::Timeline};
 use crate::record::Run;
 
-/// Name of the record of a run in its directory.
+/// The file that contains the complete record of a run.
 pub const RECORD_NAME: &str = "run.json";
-/// Name of its page.
-pub const PAGE_NAME: &str = "report.html";
+/// The file that contains the verdict, the checks and the faults as plain text.
+pub const SUMMARY_NAME: &str = "summary.txt";
+/// The file that contains the timeline picture.
+pub const TIMELINE_NAME: &str = "timeline.svg";
 
-/// Writes `run.json` and `report.html` into `dir`, which is made if absent; returns the path of the page.
+/// Writes the record, the summary and the timeline into `dir`, which is created if necessary.
 ///
 /// # Errors
-/// The directory or a file cannot be written.
-pub fn write(run: &Run, dir: &Path) -> anyhow::Result<PathBuf> {
+/// Fails if the directory or a file cannot be written.
+pub fn write(run: &Run, dir: &Path) -> anyhow::Result<()> {
     fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
     let record = serde_json::to_string_pretty(run).context("cannot serialize the results")?;
-    publish(&dir.join(RECORD_NAME), &record)?;
-    let page = dir.join(PAGE_NAME);
-    publish(&page, &page::render(run))?;
-    Ok(page)
+    replace_file(&dir.join(RECORD_NAME), &record)?;
+    write_derived_files(run, dir)
 }
 
 /// Reads the record in `dir`.
 ///
 /// # Errors
-/// There is none, or it is not one.
+/// Fails if the record is missing or malformed.
 pub fn read(dir: &Path) -> anyhow::Result<Run> {
     let path = dir.join(RECORD_NAME);
     let text = fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))?;
     serde_json::from_str(&text).with_context(|| format!("cannot parse the results in {}", path.display()))
 }
 
-/// Replaces `path` by `text` in one step.
-fn publish(path: &Path, text: &str) -> anyhow::Result<()> {
-    let written = pacsvault_files::write(path, text.as_bytes(), 0o666, Taken::Replace);
-    written.with_context(|| format!("cannot write {}", path.display()))
+/// Regenerates the summary and the timeline of every run in `dirs`, and prints one verdict per run. Each of `dirs` is the
+/// output directory of a run or the parent of such directories.
+///
+/// Returns whether all runs passed. A run whose record cannot be read counts as failed.
+///
+/// # Errors
+/// Fails if there is no run in `dirs`, or if a file cannot be written.
+pub fn regenerate(dirs: &[PathBuf]) -> anyhow::Result<bool> {
+    let mut run_dirs = BTreeSet::new();
+    for dir in dirs {
+        run_dirs.append(&mut find_runs(dir)?);
+    }
+    let names: Vec<String> = dirs.iter().map(|dir| dir.display().to_string()).collect();
+    ensure!(!run_dirs.is_empty(), "cannot find {RECORD_NAME} in {} or its immediate subdirectories", names.join(", "));
+
+    let mut failed = 0;
+    for dir in &run_dirs {
+        match read(dir) {
+            Ok(run) => {
+                write_derived_files(&run, dir)?;
+                println!("{}: {}", dir.display(), summary::verdict(&run));
+                failed += usize::from(!run.is_verified_pass());
+            }
+            Err(error) => {
+                println!("{}: FAILED: {error:#}", dir.display());
+                failed += 1;
+            }
+        }
+    }
+    println!("{failed} of {} runs failed.", run_dirs.len());
+    Ok(failed == 0)
 }
 
-/// Whether a run may be shown as passed.
-fn holds(run: &Run) -> bool {
-    run.passed && !run.checks.is_empty() && run.checks.iter().all(|check| check.passed)
+/// Returns `dir` if it contains a record, and otherwise its subdirectories that contain one.
+fn find_runs(dir: &Path) -> anyhow::Result<BTreeSet<PathBuf>> {
+    if dir.join(RECORD_NAME).exists() {
+        return Ok(BTreeSet::from([dir.to_owned()]));
+    }
+    let entries = fs::read_dir(dir).with_context(|| format!("cannot list {}", dir.display()))?;
+    let mut found = BTreeSet::new();
+    for entry in entries {
+        let path = entry.with_context(|| format!("cannot list {}", dir.display()))?.path();
+        if path.join(RECORD_NAME).exists() {
+            found.insert(path);
+        }
+    }
+    Ok(found)
+}
+
+fn write_derived_files(run: &Run, dir: &Path) -> anyhow::Result<()> {
+    replace_file(&dir.join(SUMMARY_NAME), &Summary(run).to_string())?;
+    replace_file(&dir.join(TIMELINE_NAME), &Timeline::new(run).to_string())
+}
+
+fn replace_file(path: &Path, text: &str) -> anyhow::Result<()> {
+    let written = pacsvault_files::write(path, text.as_bytes(), 0o666, Taken::Replace);
+    written.with_context(|| format!("cannot write {}", path.display()))
 }

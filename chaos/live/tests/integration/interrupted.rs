@@ -124,8 +124,8 @@ fn a_run_that_is_asked_to_end_lifts_all_and_writes_its_report() -> anyhow::Resul
     ensure!(failed.len() == 1, "nothing failed but that it did not come to its end: {failed:#?}");
     let judged = run.checks.iter().any(|check| check.name == "the history is consistent" && check.passed);
     ensure!(judged && run.totals.counts.writes_acked > 0, "what was seen is judged: {:#?}", run.checks);
-    let page = fs::read_to_string(running.out.join(report::PAGE_NAME))?;
-    ensure!(page.contains("interrupted by SIGTERM"), "the page says it");
+    let summary = fs::read_to_string(running.out.join(report::SUMMARY_NAME))?;
+    ensure!(summary.contains("interrupted by SIGTERM"), "{summary}");
     let (_, folder) = folder.split_once("are kept in ").context("it says where")?;
     Ok(fs::remove_dir_all(folder.trim())?)
 }
