@@ -15,7 +15,6 @@ mod console;
 mod containers;
 mod controls;
 mod crash_points;
-mod dashboards;
 mod debian;
 mod demo;
 mod docs;
@@ -62,7 +61,7 @@ enum Command {
     Docs(docs::Options),
     /// Test the console and the study browser in headless Chromium
     Console(console::Options),
-    /// Format the code, and regenerate the dashboards and the reference pages for metrics, alerts and the gRPC API
+    /// Format the code, and regenerate the reference pages for metrics, alerts and the gRPC API
     Fix,
     /// Install the build dependencies, or print the command that does so when not run as root
     Setup,

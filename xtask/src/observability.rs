@@ -1,7 +1,8 @@
-//! Generates the dashboards and the reference pages for metrics and alerts, and checks that they are consistent.
+//! Generates the reference pages for metrics and alerts, and checks the alerts and the dashboards.
 //!
 //! **Invariants.** Every metric that an alert or a dashboard uses is in the metric tables, which
-//! `tests/tests/integration/metrics.rs` compares with running nodes. Every alert has a runbook and a test.
+//! `tests/tests/integration/metrics.rs` compares with running nodes. Every alert has a runbook and a test. Every dashboard
+//! query is restricted to the selected cluster.
 
 use std::{
     collections::BTreeSet,
@@ -10,9 +11,10 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use anyhow::{Context, bail};
+use anyhow::{Context, bail, ensure};
+use serde_json::Value;
 
-use crate::{dashboards, prerequisites, tools};
+use crate::{prerequisites, tools};
 
 #[path = "../../gateway/src/monitoring/table.rs"]
 mod gateway;
@@ -20,6 +22,8 @@ mod gateway;
 mod table;
 
 const DIR: &str = "deploy/observability";
+/// The label matcher that restricts a dashboard query to the cluster that the user has selected.
+const CLUSTER_MATCHER: &str = r#"job="$job""#;
 const GATEWAYS: &str = "`pacsvault-gateway` exports these metrics on its `ops_listen` address, without the `site` and \
                         `node` labels. `peer` is the AE title of a configured peer, or `other` for all other callers. \
                         Labels never contain bucket names, object keys or access keys.";
@@ -68,11 +72,10 @@ struct Alert {
 
 /// The files that are not written by hand.
 fn generated() -> anyhow::Result<Vec<(PathBuf, String)>> {
-    let dir = tools::root().join(DIR).join("dashboards");
-    let mut files: Vec<_> = dashboards::files().into_iter().map(|(name, text)| (dir.join(name), text)).collect();
-    files.push((tools::root().join("docs/reference/metrics.md"), metrics_page()?));
-    files.push((tools::root().join("docs/reference/alerts.md"), alerts_page(&read_alerts()?)?));
-    Ok(files)
+    Ok(vec![
+        (tools::root().join("docs/reference/metrics.md"), metrics_page()?),
+        (tools::root().join("docs/reference/alerts.md"), alerts_page(&read_alerts()?)?),
+    ])
 }
 
 /// Writes them.
@@ -179,7 +182,7 @@ pub fn check() -> anyhow::Result<()> {
     let dir = tools::root().join(DIR);
     let alerts = fs::read_to_string(dir.join("alerts.yml"))?;
     let mut texts = vec![("alerts.yml".to_owned(), alerts.clone())];
-    texts.extend(dashboards::files());
+    texts.extend(read_dashboard_queries(&dir.join("dashboards"))?);
     let unknown: Vec<String> = texts
         .iter()
         .flat_map(|(file, text)| named(text).into_iter().map(move |name| (file, name)))
@@ -196,6 +199,37 @@ pub fn check() -> anyhow::Result<()> {
     check_runbooks_and_tests(&rules, &fs::read_to_string(dir.join("alerts_test.yml"))?)?;
     println!("observability: all {} alerts have a runbook and a test, and all referenced metrics exist", rules.len());
     promtool(&dir)
+}
+
+/// Returns the queries of all dashboards in `dir`, each with the name of its file.
+fn read_dashboard_queries(dir: &Path) -> anyhow::Result<Vec<(String, String)>> {
+    let mut all = Vec::new();
+    for path in tools::files(dir, "json")? {
+        let file = path.file_name().unwrap_or_default().display().to_string();
+        let queries = dashboard_queries(&fs::read_to_string(&path)?).with_context(|| format!("{file} is invalid"))?;
+        all.extend(queries.into_iter().map(|query| (file.clone(), query)));
+    }
+    ensure!(!all.is_empty(), "there are no dashboard queries in {}", dir.display());
+    Ok(all)
+}
+
+/// Returns the queries of a dashboard's panels and variables. Fails if a panel is not restricted to the selected cluster.
+fn dashboard_queries(json: &str) -> anyhow::Result<Vec<String>> {
+    let dashboard: Value = serde_json::from_str(json)?;
+    let mut queries = strings_named(&dashboard, "expr");
+    if let Some(query) = queries.iter().find(|query| !query.contains(CLUSTER_MATCHER)) {
+        bail!("this query must select a cluster with {CLUSTER_MATCHER}: {query}");
+    }
+    queries.extend(strings_named(&dashboard["templating"], "query"));
+    Ok(queries)
+}
+
+/// Returns the string values of all fields named `key`, at any depth. Grafana nests the panels of a collapsed row.
+fn strings_named(value: &Value, key: &str) -> Vec<String> {
+    let fields = value.as_object().into_iter().flat_map(|object| object.values());
+    let children = fields.chain(value.as_array().into_iter().flatten());
+    let own = value[key].as_str().map(str::to_owned);
+    own.into_iter().chain(children.flat_map(|child| strings_named(child, key))).collect()
 }
 
 /// Words that begin as our metrics do.
@@ -250,6 +284,21 @@ mod tests {
         assert_eq!(scalar(rule, "expr").as_deref(), Some("a\n  or b"));
         assert_eq!(scalar(rule, "for").as_deref(), Some("5m"));
         assert_eq!(scalar(rule, "severity"), None);
+    }
+
+    #[test]
+    fn dashboard_queries_include_collapsed_rows_and_variables() -> anyhow::Result<()> {
+        let json = r#"{
+            "panels": [{"panels": [{"targets": [{"expr": "a{job=\"$job\"}"}]}]}],
+            "templating": {"list": [{"query": {"query": "label_values(b, job)"}}]}
+        }"#;
+        assert_eq!(dashboard_queries(json)?, [r#"a{job="$job"}"#, "label_values(b, job)"]);
+        Ok(())
+    }
+
+    #[test]
+    fn dashboard_query_must_select_a_cluster() {
+        assert!(dashboard_queries(r#"{"panels": [{"targets": [{"expr": "a"}]}]}"#).is_err());
     }
 
     #[test]
