@@ -2,9 +2,14 @@
 //!
 //! **Invariants.** A new arrow is a change of this table, made on purpose. Every crate of the workspace is in it.
 
-use std::{collections::BTreeSet, fs};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs,
+    path::Path,
+};
 
 use anyhow::{Context, bail};
+use serde_json::Value;
 
 use crate::tools;
 
@@ -211,10 +216,11 @@ const IMPURE_FILES: &[&str] = &["node/volume/src/file_disk.rs"];
 pub fn run() -> anyhow::Result<()> {
     let mut faults = Vec::new();
     let known: BTreeSet<&str> = CRATES.iter().map(|it| it.name).collect();
+    let mut metadata = tools::cargo_command();
+    metadata.args(["metadata", "--format-version", "1", "--no-deps", "--offline"]);
+    let workspace = dependencies_by_directory(&tools::output(&mut metadata)?)?;
     for it in CRATES {
-        let manifest = tools::root().join(it.dir).join("Cargo.toml");
-        let text = fs::read_to_string(&manifest).with_context(|| format!("no crate at {}", it.dir))?;
-        for dependency in dependencies(&text) {
+        for dependency in workspace.get(it.dir).with_context(|| format!("no crate at {}", it.dir))? {
             match dependency.strip_prefix("pacsvault-") {
                 Some(name) if !known.contains(name) => faults.push(format!("{}: unknown crate {name}", it.dir)),
                 Some(name) if !it.may_use.contains(&name) => {
@@ -222,7 +228,7 @@ pub fn run() -> anyhow::Result<()> {
                 }
                 Some(_) => {}
                 None => {
-                    let owner = OWNED.iter().find(|(library, _)| *library == dependency);
+                    let owner = OWNED.iter().find(|(library, _)| *library == dependency.as_str());
                     if let Some((_, owners)) = owner.filter(|(_, owners)| !owners.contains(&it.name)) {
                         faults.push(format!("{}: {dependency} belongs to {} alone", it.dir, owners.join(", ")));
                     }
@@ -237,15 +243,8 @@ pub fn run() -> anyhow::Result<()> {
             faults.extend(words(it.dir, MODEL_WORDS, "is not for the model, which is pure")?);
         }
     }
-    let workspace = fs::read_to_string(tools::root().join("Cargo.toml"))?;
-    for dir in members(&workspace).iter().filter(|dir| !CRATES.iter().any(|it| it.dir == **dir)) {
+    for dir in workspace.keys().filter(|dir| !CRATES.iter().any(|it| it.dir == dir.as_str())) {
         faults.push(format!("Cargo.toml: crate {dir} is in no layer; add it to xtask/src/layers.rs"));
-    }
-    for line in workspace.lines().filter(|line| line.starts_with("pacsvault-")) {
-        let name = line.trim_start_matches("pacsvault-").split([' ', '=']).next().unwrap_or_default();
-        if !known.contains(name) {
-            faults.push(format!("Cargo.toml: {name} is in no layer; add it to xtask/src/layers.rs"));
-        }
     }
     faults.extend(table_faults(&fs::read_to_string(tools::root().join("ARCHITECTURE.md"))?));
     if faults.is_empty() {
@@ -301,31 +300,22 @@ fn table_row(line: &str) -> Option<(&str, &str)> {
     Some((name, rest.split_once("/` |")?.0))
 }
 
-/// Folders of the workspace's crates.
-fn members(workspace: &str) -> Vec<&str> {
-    let list = workspace.split_once("members = [").and_then(|(_, rest)| rest.split_once(']'));
-    list.map_or("", |(list, _)| list).split('"').skip(1).step_by(2).collect()
-}
-
-/// Names under `[dependencies]` and `[target.….dependencies]`, also when one has a table of its own. Tests may use what they
-/// need: `[dev-dependencies]` are not read.
-fn dependencies(manifest: &str) -> Vec<&str> {
-    let mut section = "";
-    let mut found = Vec::new();
-    for line in manifest.lines() {
-        if line.starts_with('[') {
-            section = line.trim().trim_matches(['[', ']']);
-            let table =
-                section.strip_prefix("dependencies.").or_else(|| Some(section.rsplit_once(".dependencies.")?.1));
-            found.extend(table);
-        } else if (section == "dependencies" || section.starts_with("target.") && section.ends_with(".dependencies"))
-            && let Some(name) =
-                line.split(['.', '=', ' ']).next().filter(|name| !name.is_empty() && !name.starts_with('#'))
-        {
-            found.push(name);
-        }
+/// Parses the output of `cargo metadata`, and returns the dependencies of each workspace member by the member's directory.
+/// Development and build dependencies are omitted, because the layering rule does not apply to them.
+fn dependencies_by_directory(metadata: &str) -> anyhow::Result<BTreeMap<String, Vec<String>>> {
+    let metadata: Value = serde_json::from_str(metadata).context("cannot parse the output of `cargo metadata`")?;
+    let root = metadata["workspace_root"].as_str().context("`cargo metadata` reported no workspace root")?;
+    let mut workspace = BTreeMap::new();
+    for package in metadata["packages"].as_array().context("`cargo metadata` reported no packages")? {
+        let manifest = package["manifest_path"].as_str().context("a package has no manifest path")?;
+        let dir = Path::new(manifest).strip_prefix(root)?.parent().context("a manifest has no directory")?;
+        let dependencies = package["dependencies"].as_array().context("a package has no dependency list")?;
+        let normal = dependencies.iter().filter(|dependency| dependency["kind"].is_null());
+        let names: Vec<String> =
+            normal.filter_map(|dependency| dependency["name"].as_str()).map(str::to_owned).collect();
+        workspace.insert(dir.display().to_string(), names);
     }
-    found
+    Ok(workspace)
 }
 
 /// Places where code outside tests uses one of these words.
@@ -353,13 +343,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn dependencies_of_all_kinds_but_those_of_tests_are_read() {
-        let manifest = "[package]\nname = \"x\"\n[dependencies]\na.workspace = true\n# b = 1\nc = { path = \"c\" }\n\
-                        [dev-dependencies]\nd = \"1\"\n[target.'cfg(unix)'.dependencies]\ne = \"1\"\n\
-                        [dependencies.f]\nversion = \"1\"\n[target.x.dependencies.g]\nversion = \"1\"\n\
-                        [target.x.dev-dependencies]\nh = \"1\"\n";
-        assert_eq!(dependencies(manifest), ["a", "c", "e", "f", "g"]);
-        assert_eq!(members("members = [\n \"a\", \"b/c\",\n]\nx = [\"y\"]"), ["a", "b/c"]);
+    fn only_normal_dependencies_are_checked() -> anyhow::Result<()> {
+        let workspace = dependencies_by_directory(
+            r#"{"workspace_root": "/repo", "packages": [{"manifest_path": "/repo/node/kv/Cargo.toml", "dependencies": [
+                {"name": "a", "kind": null}, {"name": "b", "kind": "dev"}, {"name": "c", "kind": "build"},
+                {"name": "d", "kind": null, "target": "cfg(unix)"}
+            ]}]}"#,
+        )?;
+        assert_eq!(workspace["node/kv"], ["a", "d"]);
+        Ok(())
     }
 
     #[test]
