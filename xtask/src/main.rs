@@ -3,8 +3,6 @@
 //! This crate has few dependencies so that it starts quickly on a fresh clone. `check` never modifies the source tree.
 
 mod bench;
-mod beside;
-mod beside_s3;
 mod bugs;
 mod build;
 mod cache;
@@ -19,7 +17,6 @@ mod debian;
 mod demo;
 mod docs;
 mod grpc_reference;
-mod heal;
 mod image;
 mod layers;
 mod manifests;

@@ -1,4 +1,9 @@
-//! Measures a cluster of real processes and prints figures with machine and commit.
+//! `cargo xtask bench`: measures a cluster of real processes, and prints the results with the machine and the commit.
+
+mod ceph;
+mod heal;
+mod s3;
+mod workload;
 
 use std::{
     fs::{self, File},
@@ -6,17 +11,11 @@ use std::{
     time::Duration,
 };
 
-use anyhow::{Context, ensure};
-use clap::{Args, Subcommand};
-use pacsvault_harness::Cluster;
-use serde_json::Value;
+use anyhow::ensure;
+use clap::{Args, Subcommand, ValueEnum};
 
-use crate::{
-    beside::{self, Peer},
-    beside_s3,
-    build::Build,
-    heal, setup, tools, watch,
-};
+use self::workload::{CASES, Case, SMALL, cluster, float, median, transfer};
+use crate::{build::Build, setup, tools};
 
 /// What to measure.
 #[derive(Args)]
@@ -27,16 +26,25 @@ pub struct Options {
     part: Option<Part>,
     /// Duration of each measurement, in seconds
     #[arg(long, default_value_t = 10)]
-    pub seconds: u32,
+    seconds: u32,
     /// Number of rounds; the median is reported
     #[arg(long, default_value_t = 3)]
-    pub rounds: usize,
+    rounds: usize,
     /// Run only a comparison with another system, which must be installed
     #[arg(long = "compare", value_name = "SYSTEM")]
-    beside: Option<Peer>,
+    compare: Option<Peer>,
     /// Run only the put and get benchmarks
     #[arg(long)]
     transfer_only: bool,
+}
+
+/// A system to compare pacsvault with.
+#[derive(Clone, Copy, ValueEnum)]
+enum Peer {
+    /// Compare puts and gets with six OSDs in three zones, using a 4+2 pool without encryption
+    Ceph,
+    /// Compare catalog commits with a three-member etcd cluster
+    Etcd,
 }
 
 /// What is measured only when it is named.
@@ -49,7 +57,7 @@ enum Part {
     /// Measure the latency and CPU time of small writes, and the CPU usage of an idle node
     Cost,
     /// Compare S3 puts, gets, multipart uploads and listings with another S3 server
-    S3(beside_s3::Options),
+    S3(s3::Options),
     /// Measure searches in one million studies, and rebuilding the search index
     Search,
     /// Measure the catalog at one million instances and at each tenfold increase
@@ -72,17 +80,17 @@ pub fn run(options: &Options) -> anyhow::Result<()> {
         Some(Part::S3(options)) => {
             Build::Benchmark.product()?;
             heading()?;
-            return beside_s3::run(options);
+            return s3::run(options);
         }
         None => {}
     }
     Build::Benchmark.product()?;
-    if !options.transfer_only && options.beside.is_none() {
+    if !options.transfer_only && options.compare.is_none() {
         tools::run(Build::Benchmark.cargo("build").arg("--examples"))?;
     }
     heading()?;
-    match options.beside {
-        Some(Peer::Ceph) => return beside::ceph(options),
+    match options.compare {
+        Some(Peer::Ceph) => return ceph::compare(options.seconds, options.rounds),
         Some(Peer::Etcd) => return etcd(options),
         None => {}
     }
@@ -111,14 +119,6 @@ pub fn run(options: &Options) -> anyhow::Result<()> {
 fn heading() -> anyhow::Result<()> {
     println!("Machine: {}\nCommit:  {}", tools::machine(), tools::commit()?);
     Ok(())
-}
-
-/// A new cluster of three sites with so many nodes each.
-pub fn cluster(nodes: usize) -> anyhow::Result<Cluster> {
-    let mut cluster = Cluster::prepare(&Build::Benchmark.bin_dir(), &tools::target().join("bench"), 3, nodes)?;
-    cluster.start(|_| true)?;
-    watch::form(&cluster)?;
-    Ok(cluster)
 }
 
 /// Builds an example, and lets it work in the target directory.
@@ -173,44 +173,6 @@ fn plan() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// One kind of load.
-pub struct Case {
-    /// For people.
-    pub name: &'static str,
-    /// Of `pacsvault bench`.
-    pub operation: &'static str,
-    /// Bytes of each object.
-    pub bytes: u64,
-    /// Clients at once.
-    pub clients: &'static str,
-    /// A node codes and sends the shards.
-    pub via_node: bool,
-}
-
-const SMALL: u64 = 512 << 10;
-const LARGE: u64 = 32 << 20;
-/// What is measured.
-pub const CASES: [Case; 6] = [
-    Case { name: "put 512 KiB x 16 direct", operation: "put", bytes: SMALL, clients: "16", via_node: false },
-    Case { name: "put 512 KiB x 16 via node", operation: "put", bytes: SMALL, clients: "16", via_node: true },
-    Case { name: "get 512 KiB x 16 direct", operation: "get", bytes: SMALL, clients: "16", via_node: false },
-    Case { name: "put 32 MiB x 4 direct", operation: "put", bytes: LARGE, clients: "4", via_node: false },
-    Case { name: "put 32 MiB x 4 via node", operation: "put", bytes: LARGE, clients: "4", via_node: true },
-    Case { name: "get 32 MiB x 4 direct", operation: "get", bytes: LARGE, clients: "4", via_node: false },
-];
-
-/// The value in the middle.
-pub fn median(mut values: Vec<f64>) -> f64 {
-    values.sort_by(f64::total_cmp);
-    values.get(values.len() / 2).copied().unwrap_or(f64::NAN)
-}
-
-/// For ratios, which are shown with two decimals.
-#[allow(clippy::cast_precision_loss, reason = "a ratio needs no more than 52 bits")]
-pub fn float(value: u64) -> f64 {
-    value as f64
-}
-
 fn transfers(options: &Options) -> anyhow::Result<()> {
     println!("\n## Put and get: 3 sites x 2 nodes on loopback, 4+2, mTLS, fsync; median of {} rounds", options.rounds);
     println!(
@@ -239,28 +201,6 @@ fn transfers(options: &Options) -> anyhow::Result<()> {
     }
     println!("Highest resident memory of a node after any workload: {} MiB", resident >> 20);
     Ok(())
-}
-
-/// MB/s, p50 ms, p99 ms, CPU s/GB over all processes, bytes written per byte stored, CPU s/GB of the nodes alone.
-pub fn transfer(cluster: &Cluster, case: &Case, seconds: u32) -> anyhow::Result<[f64; 6]> {
-    let (cpu_before, written_before) = cluster.usage();
-    let mut command = cluster.client();
-    command.args(["bench", case.operation, "--size", &case.bytes.to_string(), "--clients", case.clients, "--json"]);
-    // Deleting is no part of what is measured.
-    command.args(["--duration", &format!("{seconds}s"), "--keep"]);
-    if case.via_node {
-        command.arg("--via-node");
-    }
-    let text = tools::output(&mut command)?;
-    let line = text.lines().last().context("the benchmark printed nothing")?;
-    let row: Value = serde_json::from_str(line)?;
-    let (cpu_after, written_after) = cluster.usage();
-    let number = |name: &str| row[name].as_f64().unwrap_or(f64::NAN);
-    let bytes = number("operations") * number("size_bytes");
-    let (gb, nodes_cpu) = (bytes / 1e9, cpu_after - cpu_before);
-    let written = float(written_after - written_before) / bytes;
-    let all_cpu = nodes_cpu + number("cpu_seconds");
-    Ok([number("mb_per_second"), number("p50_ms"), number("p99_ms"), all_cpu / gb, written, nodes_cpu / gb])
 }
 
 fn metadata(options: &Options) -> anyhow::Result<()> {

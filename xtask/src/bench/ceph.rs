@@ -1,28 +1,16 @@
-//! Another store on the same machine in the same sitting: figures that can be compared.
+//! Compares puts and gets with a Ceph cluster on the same machine.
 //!
-//! **Invariants.** Rounds alternate, and the medians of each side are compared. Our cluster is stopped while the other one is measured.
-//! The other one idles while ours is, which costs it nothing and us some hundredths of a core.
+//! **Invariants.** The two systems are measured in alternating rounds, and their medians are compared. The pacsvault cluster
+//! is stopped while Ceph is measured. Ceph idles while pacsvault is measured, which costs pacsvault a few percent of a core.
 
 use std::{fs, path::PathBuf, process::Command};
 
 use anyhow::{Context, ensure};
-use clap::ValueEnum;
 use pacsvault_harness::cpu_seconds;
 use serde_json::Value;
 
-use crate::{
-    bench::{self, Case, Options},
-    tools,
-};
-
-/// Whom to measure beside us.
-#[derive(Clone, Copy, ValueEnum)]
-pub enum Peer {
-    /// Compare puts and gets with six OSDs in three zones, using a 4+2 pool without encryption
-    Ceph,
-    /// Compare catalog commits with a three-member etcd cluster
-    Etcd,
-}
+use super::workload::{self, Case};
+use crate::tools;
 
 /// Figures of one side in one round.
 #[derive(Clone, Copy)]
@@ -88,7 +76,7 @@ impl Ceph {
         let objects = number("total_writes_made")
             .or_else(|| number("total_reads_made"))
             .context("the output of `rados bench` has no object count")?;
-        let gb = objects * bench::float(case.bytes) / 1e9;
+        let gb = objects * workload::float(case.bytes) / 1e9;
         let took = number("total_time_run").context("the output of `rados bench` has no run time")?;
         Ok(Row { mb_per_second: gb * 1e3 / took, cpu_s_per_gb: cpu / gb })
     }
@@ -104,29 +92,26 @@ impl Drop for Ceph {
 
 /// Our cluster, new for each measurement.
 fn ours(case: &Case, seconds: u32) -> anyhow::Result<Row> {
-    let cluster = bench::cluster(2)?;
-    let [mb_per_second, _, _, _, _, nodes_cpu_s_per_gb] = bench::transfer(&cluster, case, seconds)?;
+    let cluster = workload::cluster(2)?;
+    let [mb_per_second, _, _, _, _, nodes_cpu_s_per_gb] = workload::transfer(&cluster, case, seconds)?;
     Ok(Row { mb_per_second, cpu_s_per_gb: nodes_cpu_s_per_gb })
 }
 
-/// Ceph and ours in turn.
-pub fn ceph(options: &Options) -> anyhow::Result<()> {
+/// Measures pacsvault and Ceph alternately, and prints the comparison.
+pub fn compare(seconds: u32, rounds: usize) -> anyhow::Result<()> {
     let ceph = Ceph::start()?;
-    println!(
-        "\n## Comparison with Ceph: 3 sites x 2 nodes, 4+2, one disk; median of {} alternating rounds",
-        options.rounds
-    );
+    println!("\n## Comparison with Ceph: 3 sites x 2 nodes, 4+2, one disk; median of {rounds} alternating rounds");
     println!(
         "{:25} {:>14} {:>10} {:>7} {:>18} {:>13}",
         "Workload (size x clients)", "pacsvault MB/s", "Ceph MB/s", "Ratio", "pacsvault CPU s/GB", "Ceph CPU s/GB"
     );
-    for case in bench::CASES.iter().filter(|case| !case.via_node) {
+    for case in workload::CASES.iter().filter(|case| !case.via_node) {
         let (mut us, mut them) = (Vec::new(), Vec::new());
-        for _ in 0..options.rounds {
-            us.push(ours(case, options.seconds)?);
-            them.push(ceph.measure(case, options.seconds)?);
+        for _ in 0..rounds {
+            us.push(ours(case, seconds)?);
+            them.push(ceph.measure(case, seconds)?);
         }
-        let median = |rows: &[Row], pick: fn(&Row) -> f64| bench::median(rows.iter().map(pick).collect());
+        let median = |rows: &[Row], pick: fn(&Row) -> f64| workload::median(rows.iter().map(pick).collect());
         let (our_rate, their_rate) = (median(&us, |row| row.mb_per_second), median(&them, |row| row.mb_per_second));
         let (our_cpu, their_cpu) = (median(&us, |row| row.cpu_s_per_gb), median(&them, |row| row.cpu_s_per_gb));
         let (name, ratio) = (case.name, our_rate / their_rate);

@@ -1,8 +1,8 @@
-//! `bench heal`: a node burns while clients write and read. How long until full contract, how fast, and what clients feel.
+//! `bench heal`: destroys a node under load, and measures the rebuild time, the rebuild throughput and client latency.
 //!
-//! **Invariants.** The same load of small puts and gets runs before, during and after, in rounds of the same length, so that
-//! its figures can be compared. A round counts as "during" when it began before full contract was reached. Shares name what
-//! they are shares of, and both were measured in the same run on the same disk.
+//! **Invariants.** The same load of small puts and gets runs before, during and after the rebuild, in rounds of equal length,
+//! so that the results are comparable. A round counts as "during" if it started before full redundancy was restored. Each
+//! ratio names its baseline, and both values are measured in the same run on the same disk.
 
 use std::{
     fs::{self, File},
@@ -17,7 +17,8 @@ use clap::Args;
 use pacsvault_harness::Cluster;
 use serde_json::{Value, json};
 
-use crate::{bench::float, build::Build, tools, watch};
+use super::workload::float;
+use crate::{build::Build, tools, watch};
 
 /// Shards of a stripe are 4+2 here: bytes of shards per byte of content.
 const SHARD_BYTES_PER_BYTE: f64 = 1.5;

@@ -1,7 +1,8 @@
-//! Our S3 door beside another S3 store, under the same load from curl.
+//! Compares the S3 gateway with another S3 server under the same load from curl.
 //!
-//! **Invariants.** Rounds alternate, and medians are compared. Each request must succeed. Every write is of a new key. URLs are
-//! signed beforehand, without the content. Our cluster is new in each round, and stopped while the other store is measured.
+//! **Invariants.** The two servers are measured in alternating rounds, and their medians are compared. Every request must
+//! succeed, and every write uses a new key. URLs are presigned, without the payload. The pacsvault cluster is recreated for
+//! each round and is stopped while the other server is measured.
 
 use std::{
     env,
@@ -18,7 +19,8 @@ use pacsvault_harness::{Gateway, free_ports};
 use serde_json::Value;
 use sha2::{Digest, Sha256};
 
-use crate::{bench, beside::Ceph, tools};
+use super::{ceph::Ceph, workload};
+use crate::tools;
 
 /// Name, bytes of each object, how many, and clients at once.
 const OBJECTS: [(&str, u64, u64, u64); 3] =
@@ -119,7 +121,7 @@ impl<'a> Round<'a> {
         curl.args(["--write-out", "%{http_code} %{url} %header{etag}\n", "--config", "requests"]);
         let began = Instant::now();
         let text = tools::output(&mut curl)?;
-        let rate = bench::float(targets.len() as u64) / began.elapsed().as_secs_f64();
+        let rate = workload::float(targets.len() as u64) / began.elapsed().as_secs_f64();
         let good = text.lines().filter(|line| line.starts_with("200 ")).count();
         ensure!(good == targets.len(), "only {good} of {} requests to {} succeeded", targets.len(), self.store.url);
         Ok((text, rate))
@@ -155,7 +157,7 @@ impl<'a> Round<'a> {
         let answer =
             post(&format!("&uploadId={id}"), &format!("<CompleteMultipartUpload>{list}</CompleteMultipartUpload>"))?;
         ensure!(answer.contains("<CompleteMultipartUploadResult"), "the upload was not completed: {answer}");
-        Ok(bench::float(parts * PART_BYTES) / 1e6 / began.elapsed().as_secs_f64())
+        Ok(workload::float(parts * PART_BYTES) / 1e6 / began.elapsed().as_secs_f64())
     }
 
     /// The name of each case, and its figure.
@@ -165,7 +167,8 @@ impl<'a> Round<'a> {
             self.fill(bytes)?;
             let keys: Vec<Target> =
                 (0..count.div_ceil(share)).map(|at| (format!("/{bytes}-{at}"), String::new())).collect();
-            let (unit, each) = if bytes < 64 << 10 { ("requests/s", 1.0) } else { ("MB/s", bench::float(bytes) / 1e6) };
+            let (unit, each) =
+                if bytes < 64 << 10 { ("requests/s", 1.0) } else { ("MB/s", workload::float(bytes) / 1e6) };
             for method in ["PUT", "GET"] {
                 let (_, rate) = self.load(method, &keys, clients)?;
                 rows.push((format!("{method} {name} x {clients}, {unit}"), rate * each));
@@ -187,7 +190,7 @@ impl Drop for Round<'_> {
 }
 
 fn ours(share: u64) -> anyhow::Result<Vec<(String, f64)>> {
-    let (cluster, port) = (bench::cluster(2)?, free_ports(1)?[0]);
+    let (cluster, port) = (workload::cluster(2)?, free_ports(1)?[0]);
     let made = tools::output(cluster.admin().args(["access-key", "create", "bench", "--json"]))?;
     let made: Value = serde_json::from_str(&made)?;
     let [id, secret] =
@@ -225,7 +228,7 @@ pub fn run(options: &Options) -> anyhow::Result<()> {
     );
     println!("{:32} {:>9} {:>9} {:>7}", "Workload (size x clients)", "pacsvault", "Other", "Ratio");
     for (at, (case, _)) in us.first().into_iter().flatten().enumerate() {
-        let [our, their] = [&us, &them].map(|rounds| bench::median(rounds.iter().map(|rows| rows[at].1).collect()));
+        let [our, their] = [&us, &them].map(|rounds| workload::median(rounds.iter().map(|rows| rows[at].1).collect()));
         println!("{case:32} {our:9.1} {their:9.1} {:7.2}", our / their);
     }
     Ok(())
