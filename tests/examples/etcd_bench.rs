@@ -22,7 +22,7 @@ use bytes::Bytes;
 use futures::future::try_join_all;
 use http::uri::PathAndQuery;
 use pacsvault_client::{Client, Config, Settings};
-use pacsvault_harness::{Cluster, asked, output};
+use pacsvault_harness::{Cluster, http_get, output};
 use pacsvault_keys::{Keyring, RootKey};
 use pacsvault_model::{
     catalog::{Command, CommitRecord, Outcome, StripeRecord, command::Attribute},
@@ -87,7 +87,10 @@ async fn main() -> anyhow::Result<()> {
     // It would miss the shards of the seals, and repair would be measured with them.
     cluster.until(Duration::from_secs(60), "the first comparison of each volume with the catalog", || {
         let is_done = |line: &str| line.starts_with("pacsvault_reconcile_passes_total") && !line.ends_with(" 0");
-        Ok(cluster.nodes.iter().all(|node| asked(&node.ops, "/metrics").is_ok_and(|text| text.lines().any(is_done))))
+        Ok(cluster
+            .nodes
+            .iter()
+            .all(|node| http_get(&node.ops, "/metrics").is_ok_and(|(_, text)| text.lines().any(is_done))))
     })?;
     let config = Config::try_from(Settings::from_file(&cluster.dir.join("client.toml"))?)?;
     println!("Commits of new instances:");

@@ -9,7 +9,10 @@ use std::{
 use anyhow::{Context, bail};
 use serde_json::Value;
 
-use crate::{Guardian, client_of, output};
+use crate::{
+    guardian::Guardian,
+    process::{client_of, output, send_signal},
+};
 
 /// Number of consecutive ports that `pacsvault dev` needs.
 pub const DEV_PORT_COUNT: usize = 16;
@@ -65,7 +68,7 @@ impl DevCluster {
 
     /// Sends a signal such as `INT` to `pacsvault dev` and waits for it to exit.
     pub fn signal_and_wait(mut self, signal: &str) -> anyhow::Result<ExitStatus> {
-        output(Command::new("sh").args(["-c", "kill -s \"$0\" \"$1\"", signal, &self.child.id().to_string()]))?;
+        send_signal(self.child.id(), signal)?;
         if let Some(guardian) = &mut self.guardian {
             guardian.dismiss();
         }

@@ -3,16 +3,20 @@
 //! **Invariants.** Its process is killed when it is dropped; the cluster's [`Guardian`](crate::Guardian) knows it, too.
 
 use std::{
-    fs::{self, File},
-    os::unix::process::CommandExt,
+    fs,
     path::PathBuf,
-    process::{Child, Command, ExitStatus, Stdio},
-    time::{Duration, Instant},
+    process::{Child, ExitStatus},
+    time::Duration,
 };
 
 use anyhow::Context;
 
-use crate::{Cluster, free_ports};
+use crate::{
+    cluster::Cluster,
+    http::http_get,
+    ports::free_ports,
+    process::{client_of, resident_bytes, send_signal, spawn_server, wait_for_exit},
+};
 
 /// One gateway process.
 pub struct Gateway {
@@ -57,7 +61,7 @@ impl Gateway {
         };
         gateway.run()?;
         cluster.until(Duration::from_secs(30), "the gateway to be ready", || {
-            Ok(gateway.asked("/readyz").is_ok_and(|answer| answer.contains(" 200 ")))
+            Ok(gateway.probe("/readyz").is_ok_and(|(status, _)| status == 200))
         })?;
         Ok(gateway)
     }
@@ -65,17 +69,15 @@ impl Gateway {
     /// Starts its process, if none runs.
     pub fn run(&mut self) -> anyhow::Result<()> {
         if self.child.is_none() {
-            let log = File::options().create(true).append(true).open(&self.log)?;
-            let mut command = crate::client_of(&self.program);
-            command.arg("--config").arg(&self.config).stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
-            self.child = Some(command.process_group(0).spawn().context("cannot start the gateway")?);
+            let child = spawn_server(client_of(&self.program), &self.config, &self.log);
+            self.child = Some(child.context("cannot start the gateway")?);
         }
         Ok(())
     }
 
-    /// What its operations port answers, with the headers.
-    pub fn asked(&self, path: &str) -> anyhow::Result<String> {
-        crate::asked(&self.ops, path)
+    /// Sends a GET request to the operations port, and returns the status code and the body.
+    pub fn probe(&self, path: &str) -> anyhow::Result<(u16, String)> {
+        http_get(&self.ops, path)
     }
 
     /// Kills it with SIGKILL.
@@ -90,20 +92,16 @@ impl Gateway {
     /// Sends it a signal, such as `HUP`.
     pub fn signal(&self, signal: &str) -> anyhow::Result<()> {
         let pid = self.pid().context("the gateway does not run")?;
-        crate::output(Command::new("sh").args(["-c", "kill -s \"$0\" \"$1\"", signal, &pid.to_string()])).map(drop)
+        send_signal(pid, signal)
     }
 
     /// Waits until its process has ended by itself, and says how.
     pub fn ended(&mut self, limit: Duration) -> anyhow::Result<ExitStatus> {
-        let (began, mut child) = (Instant::now(), self.child.take().context("the gateway does not run")?);
-        while began.elapsed() < limit {
-            if let Some(status) = child.try_wait()? {
-                return Ok(status);
-            }
-            std::thread::sleep(Duration::from_millis(20));
-        }
-        self.child = Some(child);
-        anyhow::bail!("the gateway did not end within {} s", limit.as_secs())
+        let child = self.child.as_mut().context("the gateway does not run")?;
+        let status = wait_for_exit(child, limit)?
+            .with_context(|| format!("the gateway did not end within {} s", limit.as_secs()))?;
+        self.child = None;
+        Ok(status)
     }
 
     /// Its process, while it runs.
@@ -113,7 +111,7 @@ impl Gateway {
 
     /// Resident bytes of its process now.
     pub fn resident_bytes(&self) -> u64 {
-        self.pid().map_or(0, crate::resident_bytes)
+        self.pid().map_or(0, resident_bytes)
     }
 }
 

@@ -5,8 +5,6 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs::{self, File, TryLockError},
-    io::{Read, Write},
-    net::TcpStream,
     path::{Path, PathBuf},
     sync::Arc,
     thread,
@@ -16,7 +14,7 @@ use std::{
 use anyhow::{Context, bail};
 use pacsvault_client::{Client, Config};
 use pacsvault_files::Lock;
-use pacsvault_harness::{Cluster, Member, Node};
+use pacsvault_harness::{Cluster, Member, Node, http_get};
 use pacsvault_keys::file::KEYRING;
 use pacsvault_model::{
     ids::{LogIndex, NodeName},
@@ -216,13 +214,7 @@ impl Bed {
 
     /// What a node's operations port answers: status and text.
     pub fn probe(&self, name: &str, path: &str) -> anyhow::Result<(u16, String)> {
-        let mut stream = TcpStream::connect(&self.node(name).ops)?;
-        stream.set_read_timeout(Some(PATIENCE))?;
-        write!(stream, "GET {path} HTTP/1.1\r\nHost: {name}\r\nConnection: close\r\n\r\n")?;
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer)?;
-        let (head, body) = answer.split_once("\r\n\r\n").context("no answer")?;
-        Ok((head.split(' ').nth(1).context("no status")?.parse()?, body.to_owned()))
+        http_get(&self.node(name).ops, path)
     }
 
     /// A node by name.

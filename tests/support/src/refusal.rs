@@ -4,11 +4,10 @@ use std::{
     fs,
     path::Path,
     process::{Command, Stdio},
-    thread,
-    time::{Duration, Instant},
 };
 
 use anyhow::{Context, bail};
+use pacsvault_harness::wait_for_exit;
 
 use crate::PATIENCE;
 
@@ -24,18 +23,11 @@ pub fn refused(bin: &Path, config: &Path) -> anyhow::Result<String> {
         .stderr(file)
         .spawn()
         .context("cannot start the node")?;
-    let began = Instant::now();
-    let status = loop {
-        if let Some(status) = child.try_wait()? {
-            break Some(status);
-        }
-        if began.elapsed() > PATIENCE {
-            child.kill()?;
-            child.wait()?;
-            break None;
-        }
-        thread::sleep(Duration::from_millis(20));
-    };
+    let status = wait_for_exit(&mut child, PATIENCE)?;
+    if status.is_none() {
+        child.kill()?;
+        child.wait()?;
+    }
     let text = fs::read_to_string(&log)?;
     match status {
         None => bail!("the node did not refuse within {} s; it said:\n{text}", PATIENCE.as_secs()),

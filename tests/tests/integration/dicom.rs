@@ -73,7 +73,7 @@ fn every_sample_comes_back_identical_by_every_way() -> anyhow::Result<()> {
         hostile.arg(tools.join("hostile.py")).arg(gateway.dicom.to_string());
         eprint!("{}", output(&mut hostile)?);
         // Among the samples is one that is cut off.
-        says(&gateway.asked("/metrics")?, &["pacsvault_gateway_malformed_instances_total{"])?;
+        says(&gateway.probe("/metrics")?.1, &["pacsvault_gateway_malformed_instances_total{"])?;
         let megabytes = gateway.resident_bytes() >> 20;
         ensure!(megabytes < 512, "the gateway has taken {megabytes} MiB");
         Ok(())

@@ -13,6 +13,7 @@ use std::{
 
 use anyhow::ensure;
 use clap::{Args, Subcommand, ValueEnum};
+use pacsvault_harness::resident_bytes;
 
 use self::workload::{CASES, Case, SMALL, cluster, float, median, transfer};
 use crate::{build::Build, setup, tools};
@@ -256,11 +257,4 @@ fn upload_memory() -> anyhow::Result<()> {
     println!("Node with the highest usage: {} MiB before, {} MiB peak", before >> 20, node >> 20);
     println!("Client: {} MiB peak", client >> 20);
     Ok(())
-}
-
-/// Resident bytes of a process; 0 when it has ended.
-fn resident_bytes(pid: u32) -> u64 {
-    let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
-    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
-    line.and_then(|text| text.trim().trim_end_matches(" kB").trim().parse::<u64>().ok()).unwrap_or(0) * 1024
 }

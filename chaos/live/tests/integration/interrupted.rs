@@ -12,7 +12,7 @@ use std::{
 
 use anyhow::{Context, ensure};
 use pacsvault_chaos_live::{record::Run, report};
-use pacsvault_harness::output;
+use pacsvault_harness::{output, send_signal};
 
 /// How long ending may take; it takes seconds.
 const PATIENCE: Duration = Duration::from_secs(120);
@@ -54,11 +54,6 @@ impl Running {
             seen.push(line);
         }
         anyhow::bail!("it ended without {words:?}:\n{}", seen.join("\n"))
-    }
-
-    fn send(&self, signal: &str) -> anyhow::Result<()> {
-        let kill = ["-c", "kill -s \"$0\" \"$1\"", signal, &self.child.id().to_string()];
-        output(Command::new("sh").args(kill)).map(drop)
     }
 
     /// Pids of the node processes that it started.
@@ -112,7 +107,7 @@ fn a_run_that_is_asked_to_end_lifts_all_and_writes_its_report() -> anyhow::Resul
     let mut running = Running::under_fire("slow-site", "chaos-interrupted")?;
     let nodes = running.nodes()?;
     ensure!(!nodes.is_empty(), "no node runs");
-    running.send("TERM")?;
+    send_signal(running.child.id(), "TERM")?;
     let folder = running.told("The cluster's data and logs are kept in ")?;
     running.told("error: interrupted by SIGTERM")?;
     ensure!(running.child.wait()?.code() == Some(128 + 15), "a signal ended it");
