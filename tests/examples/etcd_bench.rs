@@ -81,7 +81,7 @@ async fn main() -> anyhow::Result<()> {
         };
         return table(clients, seconds, "puts/s", connect).await;
     }
-    let mut cluster = Cluster::prepare(&pacsvault_testkit::bed::bin_dir()?, Path::new(place), 3, 1)?;
+    let mut cluster = Cluster::prepare(&pacsvault_testkit::cluster::bin_dir()?, Path::new(place), 3, 1)?;
     cluster.start(|_| true)?;
     cluster.form()?;
     // It would miss the shards of the seals, and repair would be measured with them.

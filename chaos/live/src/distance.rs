@@ -16,7 +16,7 @@ use pacsvault_harness::output;
 use pacsvault_model::ids::ObjectKey;
 use pacsvault_ports::peer::{Reply, Request};
 use pacsvault_testkit::{
-    bed::bin_dir,
+    cluster::bin_dir,
     operator::{Operator, unhealed},
 };
 

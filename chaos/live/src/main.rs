@@ -31,7 +31,7 @@ use pacsvault_chaos_live::{
     stage::{SESSIONS, Stage},
 };
 use pacsvault_client::{Config, Mode, Settings};
-use pacsvault_testkit::{bed::bin_dir, promises};
+use pacsvault_testkit::{cluster::bin_dir, promises};
 use serde_json::{Value, json};
 
 /// Exit code when there is no verdict.

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use pacsvault_testkit::history::{Did, Moment};
 
 use crate::{
-    eyes::Look,
+    observer::Look,
     record::{Counts, FaultRecord, HIDDEN, Outage, STOP, Sample, SiteOutage, Totals},
 };
 

@@ -27,9 +27,9 @@ use waits::{unhealed, unreadable};
 
 use crate::{
     driver::{Ability, Death, Driver, Inject},
-    eyes::Eyes,
     interrupt::{Interrupt, Interrupted},
     net::{Conditions, Traffic},
+    observer::ClusterObserver,
     record::{FaultRecord, Link, NodeInfo, STOP},
     scenario::{
         Plan, Step, Topology,
@@ -96,7 +96,7 @@ struct Active {
 #[derive(Clone)]
 pub struct Senses {
     /// The cluster.
-    pub eyes: Arc<Eyes>,
+    pub observer: Arc<ClusterObserver>,
     /// What sessions were told.
     pub recorder: Arc<Recorder>,
     /// Whether the end was asked for.
@@ -113,7 +113,7 @@ pub struct Senses {
 pub struct Runner<'a> {
     /// Nodes and how they are harmed.
     pub driver: &'a mut dyn Driver,
-    eyes: Arc<Eyes>,
+    observer: Arc<ClusterObserver>,
     recorder: Arc<Recorder>,
     interrupt: Interrupt,
     limits: Limits,
@@ -135,10 +135,10 @@ pub struct Runner<'a> {
 impl<'a> Runner<'a> {
     /// A runner; nothing is done yet.
     pub fn new(driver: &'a mut dyn Driver, senses: &Senses, topology: &Topology, until_ms: u64) -> Self {
-        let Senses { eyes, recorder, interrupt, limits, .. } = senses.clone();
+        let Senses { observer, recorder, interrupt, limits, .. } = senses.clone();
         Self {
             driver,
-            eyes,
+            observer,
             recorder,
             interrupt,
             limits,
@@ -166,7 +166,7 @@ impl<'a> Runner<'a> {
     /// The first thing that did not hold, or [`Interrupted`]. Everything is lifted then.
     pub fn run(&mut self, plan: &Plan) -> anyhow::Result<()> {
         for step in &plan.steps {
-            if self.eyes.now_ms() >= self.until_ms && !self.faults.is_empty() {
+            if self.observer.now_ms() >= self.until_ms && !self.faults.is_empty() {
                 break;
             }
             if let Some(why) = self.impossible(&step.fault) {
@@ -201,8 +201,8 @@ impl<'a> Runner<'a> {
 
     fn step(&mut self, step: &Step) -> anyhow::Result<()> {
         self.rest(step.after)?;
-        let (began_ms, began_us) = (self.eyes.now_ms(), self.recorder.now_us());
-        let whole = unhealed(&self.eyes.looks()).is_none();
+        let (began_ms, began_us) = (self.observer.now_ms(), self.recorder.now_us());
+        let whole = unhealed(&self.observer.looks()).is_none();
         self.begin(&step.fault, &step.who)?;
         if step.meanwhile == Meanwhile::NothingAcked && self.driver.traffic().is_none() {
             // Only what is seen of it tells when it is in force.
@@ -238,7 +238,7 @@ impl<'a> Runner<'a> {
             Meanwhile::Anything => {}
         }
         self.lift_all()?;
-        let (lifted_ms, lifted_us) = (self.eyes.now_ms(), self.recorder.now_us());
+        let (lifted_ms, lifted_us) = (self.observer.now_ms(), self.recorder.now_us());
         let everywhere = self.recorder.sites();
         self.served(lifted_us, &everywhere, &format!("after fault \"{what}\""))?;
         if step.then != Then::Served {
@@ -254,7 +254,7 @@ impl<'a> Runner<'a> {
         self.uninterrupted(began_ms, &reached, &what)?;
         // What was written under the fault promised less: it waits for whoever is taken for down. Nothing else does: see `readable`.
         let degraded = self.recorder.degraded_since(began_us);
-        match unreadable(&self.eyes.since(began_ms), degraded) {
+        match unreadable(&self.observer.since(began_ms), degraded) {
             Some(why) if whole => bail!("{why}, although the durability target covers fault \"{what}\""),
             Some(_) | None => Ok(()),
         }
@@ -294,9 +294,9 @@ impl<'a> Runner<'a> {
             self.lift_all()?;
             self.whole(self.limits.whole)?;
         }
-        let (from, eyes) = (self.eyes.now_ms(), self.eyes.clone());
+        let (from, observer) = (self.observer.now_ms(), self.observer.clone());
         self.until(self.limits.whole, &format!("cluster version {COMMANDS_VERSION} to become active"), || {
-            let format = eyes.since(from).last().map(|look| look.format);
+            let format = observer.since(from).last().map(|look| look.format);
             (format != Some(COMMANDS_VERSION)).then(|| format!("the active version is {}", format.unwrap_or(0)))
         })?;
         Ok(format!("cluster version {COMMANDS_VERSION}"))
@@ -304,7 +304,7 @@ impl<'a> Runner<'a> {
 
     fn begin(&mut self, fault: &Fault, who: &Who) -> anyhow::Result<()> {
         let (nodes, sites, name) = self.resolve(fault, who)?;
-        let began_ms = self.eyes.now_ms();
+        let began_ms = self.observer.now_ms();
         let told = *fault == Fault::Kill && self.driver.death() == Death::Told;
         let (kind, what) = match told {
             true => (STOP, format!("stop {name} (SIGTERM, then SIGKILL after 1 s)")),
@@ -395,10 +395,10 @@ impl<'a> Runner<'a> {
     }
 
     fn leader(&mut self) -> anyhow::Result<String> {
-        let (from, eyes) = (self.eyes.now_ms(), self.eyes.clone());
+        let (from, observer) = (self.observer.now_ms(), self.observer.clone());
         let mut found = None;
         self.until(self.limits.served, "a leader", || {
-            found = eyes.since(from).last().and_then(|look| look.leader.clone());
+            found = observer.since(from).last().and_then(|look| look.leader.clone());
             found.is_none().then(|| "there is no leader".to_owned())
         })?;
         found.context("there is no leader")
@@ -455,7 +455,7 @@ impl<'a> Runner<'a> {
         while let Some(at) = next(&self.active) {
             let active = self.active.remove(at);
             let lifted = self.lift(&active);
-            let now = self.eyes.now_ms();
+            let now = self.observer.now_ms();
             if let Some(record) = self.faults.get_mut(active.index) {
                 record.ended_ms = Some(now);
             }
@@ -507,7 +507,7 @@ impl<'a> Runner<'a> {
     }
 
     fn line(&self, every: Duration) -> String {
-        let (now, look) = (self.eyes.now_ms(), self.eyes.last());
+        let (now, look) = (self.observer.now_ms(), self.observer.last());
         let from_us = self.recorder.now_us().saturating_sub(u64::try_from(every.as_micros()).unwrap_or(u64::MAX));
         let acked = self.recorder.acked_within(from_us, u64::MAX);
         format!(
@@ -524,7 +524,7 @@ impl<'a> Runner<'a> {
 
     fn say(&self, what: &str) {
         let clear = if std::io::stderr().is_terminal() { "\r\x1b[K" } else { "" };
-        let now = self.eyes.now_ms();
+        let now = self.observer.now_ms();
         eprintln!("{clear}{:>4}.{} s {what}", now / 1_000, now / 100 % 10);
     }
 }

@@ -25,9 +25,9 @@ use tokio::runtime::Handle;
 
 use crate::{
     driver::{Ability, Death, Driver},
-    eyes::Eyes,
     interrupt::{Interrupt, Interrupted},
     measure,
+    observer::ClusterObserver,
     record::{CAME_TO_ITS_END, Check, Link, Program, Run},
     runner::{Limits, Runner, Senses},
     scenario::{ALWAYS, Plan, Scenario, Topology},
@@ -113,9 +113,9 @@ impl Stage {
         let plan = scenario.plan(seed, minutes, &self.topology, &abilities);
         fs::create_dir_all(&self.out).with_context(|| format!("cannot create {}", self.out.display()))?;
         let began = Instant::now();
-        let eyes = Arc::new(Eyes::new(self.operator.clone(), began, self.runtime.clone()));
+        let observer = Arc::new(ClusterObserver::new(self.operator.clone(), began, self.runtime.clone()));
         let own = self.driver.addresses();
-        eyes.watch(if own.is_empty() { self.addresses.clone() } else { own });
+        observer.watch(if own.is_empty() { self.addresses.clone() } else { own });
         let recorder = Arc::new(Recorder::new(began, &self.out.join("history.jsonl"))?);
         let mut run = self.blank(scenario, seed, minutes);
         let left_out = scenario.left_out(seed, minutes, &self.topology, &abilities);
@@ -124,7 +124,7 @@ impl Stage {
             run.left_out.push("kill nodes without a grace period".to_owned());
         }
         let over = Arc::new(AtomicBool::new(false));
-        let looking = eyes.open(over.clone());
+        let looking = observer.open(over.clone());
         // What an earlier run left in the same tenant is nobody's surprise.
         let shape = Shape {
             seed,
@@ -138,7 +138,7 @@ impl Stage {
         let load = Load::start(&self.runtime, std::mem::take(&mut self.clients), &recorder, shape);
         let runtime = self.runtime.clone();
         let senses = Senses {
-            eyes,
+            observer,
             recorder,
             interrupt: self.interrupt.clone(),
             limits: self.limits,
@@ -199,9 +199,9 @@ impl Course<'_> {
     /// Waits for the load, carries out the plan, and waits until everybody is back and all is healed.
     fn fire(&mut self, plan: &Plan, scenario: &Scenario, minutes: f64) {
         let ready = self.peace();
-        self.run.profile = self.senses.eyes.layout().map(|layout| profile(&layout)).unwrap_or_default();
+        self.run.profile = self.senses.observer.layout().map(|layout| profile(&layout)).unwrap_or_default();
         let upgrades = plan.needs().contains(&Ability::Upgrade);
-        let mut runner = self.runner(end_ms(self.senses.eyes.now_ms(), minutes));
+        let mut runner = self.runner(end_ms(self.senses.observer.now_ms(), minutes));
         let result = ready.and_then(|()| runner.run(plan));
         let (faults, met_repair) = (runner.faults.len(), runner.met_repair);
         let upgraded = upgrades.then(|| runner.upgrade_rest());
@@ -252,14 +252,14 @@ impl Course<'_> {
 
     fn finish(&mut self, load: Load) {
         let runtime = self.stage.runtime.clone();
-        let until_ms = self.senses.eyes.now_ms();
+        let until_ms = self.senses.observer.now_ms();
         let hurried = self.senses.interrupt.told().is_some();
         let ended = runtime.block_on(load.stop(if hurried { INTERRUPTED_WITHIN } else { END_WITHIN }));
         // Whoever is in a hurry gives up what is under way.
         if !hurried {
             self.note("all client sessions stopped cleanly", ended.map_err(anyhow::Error::msg));
         }
-        self.run.load_ended_ms = Some(self.senses.eyes.now_ms());
+        self.run.load_ended_ms = Some(self.senses.observer.now_ms());
         let moments = self.senses.recorder.moments();
         let sites = self.senses.recorder.sites();
         self.run.outages = measure::outages(&moments, &sites, &self.run.faults, until_ms);
@@ -274,7 +274,7 @@ impl Course<'_> {
 
     /// Processes ran until they were told to stop, from the first fault to the last proof.
     fn orderly(&mut self) {
-        let leaders = verdict::one_leader(&self.senses.eyes.looks());
+        let leaders = verdict::one_leader(&self.senses.observer.looks());
         self.note("at most one leader per term", leaders.map_err(anyhow::Error::msg));
         let told = self.stage.driver.look_again().and_then(|()| self.stage.driver.ended());
         let looked = !matches!(told, Ok(None));
@@ -310,7 +310,7 @@ impl Course<'_> {
             healed.map(|()| "all data meets its durability target".to_owned()),
         );
         let nodes = self.stage.driver.nodes().len();
-        let equal = self.waiting(verdict::equal(&self.senses.eyes, nodes));
+        let equal = self.waiting(verdict::equal(&self.senses.observer, nodes));
         self.note("catalog replicas are identical", equal);
     }
 
@@ -347,11 +347,11 @@ impl Course<'_> {
         }
         let took_ms = u64::try_from(began.elapsed().as_millis())?;
         self.run.took_ms = took_ms;
-        let looks = self.senses.eyes.looks();
+        let looks = self.senses.observer.looks();
         let versions: BTreeSet<&str> = looks.iter().flat_map(|look| &look.versions).map(String::as_str).collect();
         self.run.program.version = versions.into_iter().collect::<Vec<_>>().join(", ");
         self.run.samples = measure::samples(&self.senses.recorder.moments(), &looks, took_ms);
-        self.run.leaders = self.senses.eyes.leaders();
+        self.run.leaders = self.senses.observer.leaders();
         self.run.refusals = self.senses.recorder.refusals();
         self.run.checks = self.checks;
         self.run.passed = self.run.checks.iter().all(|check| check.passed);

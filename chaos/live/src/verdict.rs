@@ -9,7 +9,7 @@ use std::{
 use pacsvault_model::ids::NodeId;
 
 use crate::{
-    eyes::{Eyes, Look},
+    observer::{ClusterObserver, Look},
     record::{Check, FaultRecord, HIDDEN, STOP},
     scenario::plan::Fault,
 };
@@ -27,10 +27,10 @@ pub fn check(name: &str, found: Result<String, String>) -> Check {
 }
 
 /// Waits until all replicas have applied the same, and compares what they made of it.
-pub async fn equal(eyes: &Arc<Eyes>, nodes: usize) -> Result<String, String> {
+pub async fn equal(observer: &Arc<ClusterObserver>, nodes: usize) -> Result<String, String> {
     let began = Instant::now();
     loop {
-        let look = eyes.last();
+        let look = observer.last();
         let applied: BTreeSet<_> = look.applied.values().map(|(index, _)| *index).collect();
         let digests: BTreeSet<_> = look.applied.values().map(|(_, digest)| digest.clone()).collect();
         if look.applied.len() == nodes && applied.len() == 1 {

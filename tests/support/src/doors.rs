@@ -4,12 +4,15 @@ use std::{path::Path, process::Command};
 
 use pacsvault_harness::{Gateway, free_ports, output};
 
-use crate::{Bed, bed::bin_dir, python};
+use crate::{
+    cluster::{TestCluster, bin_dir},
+    prerequisites::python,
+};
 
 /// Runs a `part` of `tests/tools/SCRIPT.py` before three sites of so many `nodes`, and a gateway.
 pub fn judged_at_doors(tmp: &str, script: &str, part: &str, nodes: usize) -> anyhow::Result<()> {
     let python = python()?;
-    Bed::running(tmp, 3, nodes)?.run(|bed| {
+    TestCluster::running(tmp, 3, nodes)?.run(|bed| {
         let (cluster, port) = (&bed.cluster, free_ports(1)?[0]);
         let peer = format!("[[peers]]\nae_title = \"PEER\"\naddress = \"127.0.0.1:{port}\"\n");
         let _gateway =

@@ -63,7 +63,7 @@ pub struct Shape {
 
 impl Default for Shape {
     fn default() -> Self {
-        let bytes_max = if crate::full() { 16 << 30 } else { 768 << 20 };
+        let bytes_max = if crate::settings::full() { 16 << 30 } else { 768 << 20 };
         Self { seed: 0, run: 0, pause_ms: 0, reads_percent: 25, large_per_mille: 8, bytes_max, attributes_bytes: 40 }
     }
 }

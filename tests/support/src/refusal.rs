@@ -9,7 +9,7 @@ use std::{
 use anyhow::{Context, bail};
 use pacsvault_harness::wait_for_exit;
 
-use crate::PATIENCE;
+use crate::settings::PATIENCE;
 
 /// Starts a node that should refuse to start; returns its reason, the line that begins with `error` and all after it.
 pub fn refused(bin: &Path, config: &Path) -> anyhow::Result<String> {

@@ -11,7 +11,7 @@ use std::{
 
 use anyhow::{Context, bail, ensure};
 
-use crate::{Bed, PATIENCE, scene::HASTE};
+use crate::{cluster::TestCluster, scene::HASTE, settings::PATIENCE};
 
 /// Runs a command on a node's machine, whose folders are those of the node here.
 const SSH: &str = r#"#!/bin/sh
@@ -45,7 +45,7 @@ pub fn shell_blocks(page: &str) -> anyhow::Result<Vec<String>> {
 }
 
 /// Starts a prepared cluster whose nodes have certificates of their own, as machines do.
-pub fn on_machines(mut bed: Bed) -> anyhow::Result<Bed> {
+pub fn on_machines(mut bed: TestCluster) -> anyhow::Result<TestCluster> {
     bed.cluster.configure(HASTE)?;
     let place = bed.cluster.dir.clone();
     for (name, script) in [("ssh", SSH), ("scp", SCP), ("systemctl", SYSTEMCTL)] {
@@ -70,12 +70,12 @@ pub fn on_machines(mut bed: Bed) -> anyhow::Result<Bed> {
 }
 
 /// Does what the page says; `variables` are those that it tells people to set.
-pub fn follow(bed: &mut Bed, page: &str, variables: &[(&str, String)]) -> anyhow::Result<()> {
+pub fn follow(bed: &mut TestCluster, page: &str, variables: &[(&str, String)]) -> anyhow::Result<()> {
     shell(bed, page, &blocks(page)?.join("\n"), variables)
 }
 
 /// Runs a script in the cluster's folder, as its operator. Prints how long it took.
-pub fn shell(bed: &mut Bed, what: &str, script: &str, variables: &[(&str, String)]) -> anyhow::Result<()> {
+pub fn shell(bed: &mut TestCluster, what: &str, script: &str, variables: &[(&str, String)]) -> anyhow::Result<()> {
     let place = bed.cluster.dir.clone();
     let said = place.join(format!("{what}.said"));
     let path = [place.join("scripts"), bed.cluster.bin.clone(), PathBuf::from(std::env::var("PATH")?)];
@@ -95,7 +95,7 @@ pub fn shell(bed: &mut Bed, what: &str, script: &str, variables: &[(&str, String
 }
 
 /// Does what `systemctl` was asked for, until the script ends.
-fn fulfil(bed: &mut Bed, child: &mut Child) -> anyhow::Result<()> {
+fn fulfil(bed: &mut TestCluster, child: &mut Child) -> anyhow::Result<()> {
     loop {
         if let Some(status) = child.try_wait()? {
             ensure!(status.success(), "{status}");

@@ -15,7 +15,13 @@ use pacsvault_model::health::{
 use pacsvault_ports::peer::{Reply, Request};
 
 use crate::{
-    Bed, Load, Operator, PATIENCE, Shape, full, history::Recorder, operator::unhealed, promises, proof::Inventory, seed,
+    cluster::TestCluster,
+    history::Recorder,
+    load::{Load, Shape},
+    operator::{Operator, unhealed},
+    promises,
+    proof::Inventory,
+    settings::{PATIENCE, full, seed},
 };
 
 /// Sessions at a time; every other one writes and reads through nodes.
@@ -36,7 +42,7 @@ pub fn moments(seconds: u64) -> Duration {
 /// A cluster under load.
 pub struct Scene {
     /// The cluster.
-    pub bed: Bed,
+    pub bed: TestCluster,
     /// What clients were told.
     pub recorder: Arc<Recorder>,
     /// A coordinator, and a client through nodes.
@@ -50,7 +56,7 @@ pub struct Scene {
 impl Scene {
     /// A cluster of `sites` × `nodes` under load; `configuration` is appended to each node's.
     pub fn set(tmp: &str, sites: usize, nodes: usize, configuration: &str, shape: Shape) -> anyhow::Result<Self> {
-        let mut bed = Bed::prepared(tmp, sites, nodes)?;
+        let mut bed = TestCluster::prepared(tmp, sites, nodes)?;
         bed.cluster.configure(configuration)?;
         if !configuration.is_empty() {
             // On disks of 64 GiB nothing that is written here would make a difference in fullness.
@@ -66,7 +72,7 @@ impl Scene {
     }
 
     /// A running cluster without load.
-    pub fn of(bed: Bed) -> anyhow::Result<Self> {
+    pub fn of(bed: TestCluster) -> anyhow::Result<Self> {
         let recorder = Arc::new(Recorder::new(Instant::now(), &bed.cluster.dir.join("history.jsonl"))?);
         let clients = vec![bed.client(false)?, bed.client(true)?];
         Ok(Self { bed, recorder, clients, load: None, seed: seed(), loads: 0 })

@@ -14,21 +14,21 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use pacsvault_harness::output;
 use pacsvault_ports::crash::{CROSSED, dies_at};
-use pacsvault_testkit::{Bed, full, python, refusal::says};
+use pacsvault_testkit::{TestCluster, full, python, refusal::says};
 use serde_json::Value;
 
 const TMP: &str = env!("CARGO_TARGET_TMPDIR");
 
 /// A small cluster, and the environment that names a repository.
 struct Site<'a> {
-    bed: &'a Bed,
+    bed: &'a TestCluster,
     dir: PathBuf,
     environment: BTreeMap<&'static str, String>,
 }
 
 /// Runs `test` with an empty cluster, and the name of a repository in a folder.
 fn at_site(test: impl FnOnce(&mut Site) -> Result<()>) -> Result<()> {
-    let mut bed = Bed::prepared(TMP, 3, 1)?;
+    let mut bed = TestCluster::prepared(TMP, 3, 1)?;
     bed.cluster.shrink("2GiB")?;
     bed.cluster.start(|_| true)?;
     bed.cluster.form()?;

@@ -26,7 +26,8 @@ use pacsvault_proto::v1::{
 use pacsvault_runtime::{TokioEnv, wall_now};
 use pacsvault_security::{Authority, Credentials, tls};
 use pacsvault_testkit::{
-    Bed, Operator, PATIENCE, Scene, bed::credentials, history::Content, libfaketime, refusal::says, session::Session,
+    Operator, PATIENCE, Scene, TestCluster, cluster::credentials, history::Content, libfaketime, refusal::says,
+    session::Session,
 };
 use pacsvault_transport::{CertificateSigner, TonicPeer};
 use rustls_pki_types::ServerName;
@@ -50,7 +51,7 @@ fn elsewhere(text: &str) -> ObjectKey {
 
 /// A running cluster of three nodes.
 fn scene() -> anyhow::Result<Scene> {
-    Scene::of(Bed::running(TMP, 3, 1)?)
+    Scene::of(TestCluster::running(TMP, 3, 1)?)
 }
 
 /// Writes a few contents whose survival every test proves at its end, as one client.
@@ -178,7 +179,7 @@ fn clients_that_vanish_in_mid_stream_leave_neither_content_nor_memory() -> anyho
         let credentials = credentials(&bed.cluster.pki(), "gateway-demo")?;
         let address = bed.cluster.nodes[0].address.clone();
         let bad = key("1.2.826.0.9.67");
-        let vanish = |bed: &Bed| {
+        let vanish = |bed: &TestCluster| {
             bed.runtime.block_on(async {
                 let mut archive = ArchiveClient::new(channel(&address, &credentials).await?);
                 let head = Part::Header(v1::PutHeader { size_bytes: Some(200 << 20), ..header(&bad) });
@@ -277,7 +278,7 @@ fn garbage_and_strangers_on_the_port_harm_nobody() -> anyhow::Result<()> {
 
 #[test]
 fn a_stranger_node_is_not_let_in_and_is_told_why() -> anyhow::Result<()> {
-    Bed::running(TMP, 3, 1)?.run(|bed| {
+    TestCluster::running(TMP, 3, 1)?.run(|bed| {
         let other = bed.cluster.dir.join("other");
         Authority::create(&other, wall_now())?;
         bed.cluster.issue(&other, "node", "z1")?;
@@ -318,7 +319,7 @@ fn a_stranger_node_is_not_let_in_and_is_told_why() -> anyhow::Result<()> {
 
 #[test]
 fn an_impossible_profile_is_refused_with_the_arithmetic() -> anyhow::Result<()> {
-    Bed::running(TMP, 3, 1)?.run(|bed| {
+    TestCluster::running(TMP, 3, 1)?.run(|bed| {
         let operator = credentials(&bed.cluster.pki(), "operator-admin")?;
         let address = bed.cluster.nodes[0].address.clone();
         bed.runtime.block_on(async {
@@ -391,7 +392,7 @@ impl Env for Shifted {
 
 /// Writes with a coordinator whose clock is `hours` wrong.
 fn put_with_clock(
-    bed: &Bed,
+    bed: &TestCluster,
     hours: i64,
     key: &ObjectKey,
     content: &'static [u8],
@@ -437,7 +438,7 @@ fn a_writer_whose_clock_is_wrong_by_hours_is_served_or_told() -> anyhow::Result<
 #[test]
 fn a_node_whose_clock_is_wrong_by_hours_costs_nothing() -> anyhow::Result<()> {
     let library = libfaketime()?.display().to_string();
-    let mut bed = Bed::prepared(TMP, 3, 1)?;
+    let mut bed = TestCluster::prepared(TMP, 3, 1)?;
     for (node, offset) in bed.cluster.nodes.iter_mut().zip(["+5h", "-5h", "+0"]) {
         let variables = [("LD_PRELOAD", library.as_str()), ("FAKETIME", offset), ("FAKETIME_DONT_FAKE_MONOTONIC", "1")];
         node.environment = variables.map(|(name, value)| (name.to_owned(), value.to_owned())).to_vec();

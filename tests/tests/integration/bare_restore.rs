@@ -4,7 +4,7 @@
 use std::{fs, time::Instant};
 
 use pacsvault_testkit::{
-    Bed, Operator, PATIENCE, full,
+    Operator, PATIENCE, TestCluster, full,
     runbook::{blocks, on_machines, shell},
 };
 
@@ -16,12 +16,12 @@ const TOOLS: &str = concat!("source ", env!("CARGO_MANIFEST_DIR"), "/tests/tools
 const SURVIVOR: &str = "a2";
 const NODES: [&str; 3] = ["a1", "b1", "c1"];
 
-fn step(bed: &mut Bed, name: &str) -> anyhow::Result<()> {
+fn step(bed: &mut TestCluster, name: &str) -> anyhow::Result<()> {
     let variables = [("FULL", if full() { "1" } else { "" }.to_owned())];
     shell(bed, name, &format!("{TOOLS}\n{name}"), &variables)
 }
 
-fn destroy(bed: &mut Bed) -> anyhow::Result<()> {
+fn destroy(bed: &mut TestCluster) -> anyhow::Result<()> {
     bed.cluster.kill(|_| true)?;
     NODES.iter().try_for_each(|node| bed.cluster.wipe(node))?;
     step(bed, "burn")
@@ -29,7 +29,7 @@ fn destroy(bed: &mut Bed) -> anyhow::Result<()> {
 
 #[test]
 fn empty_machines_the_backup_and_three_shares_give_back_the_whole_service() -> anyhow::Result<()> {
-    let mut bed = Bed::prepared(TMP, 3, 1)?;
+    let mut bed = TestCluster::prepared(TMP, 3, 1)?;
     bed.cluster.add("a", None)?;
     on_machines(bed)?.run(|bed| {
         let runbook = blocks("disaster-recovery")?;

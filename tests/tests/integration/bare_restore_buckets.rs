@@ -21,7 +21,7 @@ use pacsvault_ports::{
     peer::{ErrorCode, Freshness},
     trail::{Actor, Trail},
 };
-use pacsvault_testkit::Bed;
+use pacsvault_testkit::TestCluster;
 
 const LOCKED: &str = "pacs/@locked";
 const PLAIN: &str = "pacs/@plain";
@@ -34,16 +34,16 @@ const FAR_MILLIS: u64 = 4_000_000_000_000;
 /// Each bucket with its versions, and whether they are current.
 pub type Look = Vec<(v1::BucketRecord, Vec<(CommittedVersion, bool)>)>;
 
-fn client(bed: &Bed, stem: &str) -> anyhow::Result<Client> {
+fn client(bed: &TestCluster, stem: &str) -> anyhow::Result<Client> {
     let (_inside, file) = (bed.runtime.enter(), |kind| bed.cluster.dir.join(stem).with_extension(kind));
     Ok(Client::connect(Config { cert: file("pem"), key: file("key"), ..bed.gateway()? })?)
 }
 
-fn gateway(bed: &Bed) -> anyhow::Result<Client> {
+fn gateway(bed: &TestCluster) -> anyhow::Result<Client> {
     client(bed, "outside/gateway-demo")
 }
 
-fn operator(bed: &Bed) -> anyhow::Result<Client> {
+fn operator(bed: &TestCluster) -> anyhow::Result<Client> {
     client(bed, "pki/operator-admin")
 }
 
@@ -60,7 +60,7 @@ fn amend(of: v1::VersionName, kind: v1::update_version::Kind) -> Kind {
 }
 
 /// A key pair, and buckets with all that a put alone cannot make again.
-pub fn fill(bed: &Bed) -> anyhow::Result<()> {
+pub fn fill(bed: &TestCluster) -> anyhow::Result<()> {
     let (gateway, operator, backup) = (gateway(bed)?, operator(bed)?, client(bed, "pki/backup-nightly")?);
     let put = async |bucket: &str, (name, media_type, content): (&str, &str, &'static str), options| {
         let mut header = PutHeader::new(format!("{bucket}/{name}").parse()?, media_type);
@@ -135,7 +135,7 @@ pub fn fill(bed: &Bed) -> anyhow::Result<()> {
 }
 
 /// All that S3 can see of them.
-pub fn look(bed: &Bed) -> anyhow::Result<Look> {
+pub fn look(bed: &TestCluster) -> anyhow::Result<Look> {
     let client = operator(bed)?;
     let one = |bucket: &str| {
         let extent: Extent = bucket.parse()?;
@@ -148,7 +148,7 @@ pub fn look(bed: &Bed) -> anyhow::Result<Look> {
 }
 
 /// All is as it was, the key pair lacks only its secret, and the locks hold.
-pub fn compare(bed: &Bed, before: &Look) -> anyhow::Result<()> {
+pub fn compare(bed: &TestCluster, before: &Look) -> anyhow::Result<()> {
     let told = |(it, is_current): &(CommittedVersion, bool)| {
         let content = (it.key(), it.commit.media_type.clone(), it.details.clone());
         (content, (it.version, it.time, it.origin.clone(), it.settings.clone()), *is_current)
@@ -170,7 +170,7 @@ pub fn compare(bed: &Bed, before: &Look) -> anyhow::Result<()> {
 }
 
 /// The key pair lifts the locks, which its gateway alone may not, and deletes the bucket.
-pub fn lose_one(bed: &Bed) -> anyhow::Result<()> {
+pub fn lose_one(bed: &TestCluster) -> anyhow::Result<()> {
     let (gateway, versions) = (gateway(bed)?, look(bed)?.remove(0).1);
     let release = amend(version("held", 1), v1::update_version::Kind::LegalHold(false));
     ensure!(bed.runtime.block_on(change(&gateway, LOCKED, release.clone())).is_err(), "a gateway releases a hold");
@@ -186,7 +186,7 @@ pub fn lose_one(bed: &Bed) -> anyhow::Result<()> {
 }
 
 /// That bucket is back in a cluster that is in use: with its settings, what was current, and no weaker locks.
-pub fn compare_one(bed: &Bed, before: &Look) -> anyhow::Result<()> {
+pub fn compare_one(bed: &TestCluster, before: &Look) -> anyhow::Result<()> {
     let ((old, versions), (new, back)) = (&before[0], look(bed)?.remove(0));
     assert_eq!(*old, v1::BucketRecord { created_millis: old.created_millis, ..new });
     for (it, is_current) in versions {

@@ -10,7 +10,7 @@ use std::{
 
 use anyhow::{Context, ensure};
 use pacsvault_harness::output;
-use pacsvault_testkit::{Bed, PATIENCE, disk::rot, refusal::says, scene::HASTE};
+use pacsvault_testkit::{PATIENCE, TestCluster, disk::rot, refusal::says, scene::HASTE};
 
 const TMP: &str = env!("CARGO_TARGET_TMPDIR");
 /// As long as what a synthetic study has in their place.
@@ -90,7 +90,7 @@ fn canaries(study: &Path) -> anyhow::Result<Needles> {
 }
 
 /// Gives every node a folder of certificates without the keys.
-fn without_keys(bed: &Bed) -> anyhow::Result<()> {
+fn without_keys(bed: &TestCluster) -> anyhow::Result<()> {
     for node in &bed.cluster.nodes {
         let home = node.config.parent().context("a configuration lies in a folder")?;
         fs::copy(bed.cluster.pki().join("ca.pem"), home.join("ca.pem"))?;
@@ -100,13 +100,13 @@ fn without_keys(bed: &Bed) -> anyhow::Result<()> {
 }
 
 /// A command in the cluster's folder. A space within an argument is written as one that does not break.
-fn run(bed: &Bed, mut command: Command, text: &str) -> anyhow::Result<String> {
+fn run(bed: &TestCluster, mut command: Command, text: &str) -> anyhow::Result<String> {
     output(command.current_dir(&bed.cluster.dir).args(text.split(' ').map(|word| word.replace('\u{a0}', " "))))
 }
 
 #[test]
 fn nodes_without_keys_know_nothing_of_what_they_store() -> anyhow::Result<()> {
-    let mut bed = Bed::prepared(TMP, 3, 2)?;
+    let mut bed = TestCluster::prepared(TMP, 3, 2)?;
     bed.cluster.configure(HASTE)?;
     without_keys(&bed)?;
     bed.cluster.start(|_| true)?;
@@ -114,7 +114,7 @@ fn nodes_without_keys_know_nothing_of_what_they_store() -> anyhow::Result<()> {
     bed.run(|bed| {
         let dir = bed.cluster.dir.clone();
         let study = dir.join("study");
-        let gateway = |bed: &Bed, text: &str| run(bed, bed.cluster.client(), text);
+        let gateway = |bed: &TestCluster, text: &str| run(bed, bed.cluster.client(), text);
         gateway(bed, "study generate study --slices 4 --seed 99")?;
         let needles = canaries(&study)?;
         fs::write(dir.join("letter"), NAMES[0].1.repeat(50))?;

@@ -17,7 +17,7 @@ use std::{fs, path::Path};
 use anyhow::{Context, Result, ensure};
 use pacsvault_client::{Client, Config, Settings};
 use pacsvault_harness::{DEV_PORT_COUNT, DevCluster, free_ports};
-use pacsvault_testkit::bed::bin_dir;
+use pacsvault_testkit::cluster::bin_dir;
 
 /// Stores the files in `input`, finds their study, and checks that reading it into `output` returns the same bytes.
 async fn run_examples(config_path: &Path, input: &Path, output: &Path) -> Result<()> {

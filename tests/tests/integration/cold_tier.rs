@@ -9,7 +9,7 @@ use std::{
 
 use anyhow::{Context, ensure};
 use pacsvault_harness::output;
-use pacsvault_testkit::{Bed, Operator, PATIENCE, bed::bin_dir, python};
+use pacsvault_testkit::{Operator, PATIENCE, TestCluster, cluster::bin_dir, python};
 use serde_json::Value;
 
 const TMP: &str = env!("CARGO_TARGET_TMPDIR");
@@ -18,28 +18,28 @@ const STUDY: &str = "2.25.7000000000001";
 const MOVES_WITHIN: Duration = Duration::from_secs(180);
 
 /// The lines of JSON that a command prints. Its words are parted by spaces, and it runs in the folder of the cluster.
-fn told(bed: &Bed, mut command: Command, words: &str) -> anyhow::Result<Vec<Value>> {
+fn told(bed: &TestCluster, mut command: Command, words: &str) -> anyhow::Result<Vec<Value>> {
     let text = output(command.current_dir(&bed.cluster.dir).args(words.split(' ')).arg("--json"))?;
     text.lines().map(|line| Ok(serde_json::from_str(line)?)).collect()
 }
 
-fn admin(bed: &Bed, words: &str) -> anyhow::Result<Value> {
+fn admin(bed: &TestCluster, words: &str) -> anyhow::Result<Value> {
     told(bed, bed.cluster.admin(), words)?.pop().context("it prints nothing")
 }
 
-fn until_state(bed: &Bed, state: &str) -> anyhow::Result<()> {
+fn until_state(bed: &TestCluster, state: &str) -> anyhow::Result<()> {
     bed.until(MOVES_WITHIN, &format!("the study to be {state}"), || {
         std::thread::sleep(Duration::from_millis(300));
         Ok(admin(bed, &format!("tier status {STUDY}"))?["state"] == state)
     })
 }
 
-fn used_bytes(bed: &Bed) -> u64 {
+fn used_bytes(bed: &TestCluster) -> u64 {
     bed.statuses().values().flat_map(|status| &status.volumes).map(|volume| volume.used_bytes).sum()
 }
 
 /// What must stay of each version, and the profiles that they are in. A listing is no read.
-fn listed(bed: &Bed) -> anyhow::Result<(Vec<String>, Vec<String>)> {
+fn listed(bed: &TestCluster) -> anyhow::Result<(Vec<String>, Vec<String>)> {
     let client = bed.client(false)?;
     let page = bed.runtime.block_on(client.list(pacsvault_ports::peer::Scope::Study(STUDY.parse()?), Vec::new()))?;
     let facts = page
@@ -52,7 +52,7 @@ fn listed(bed: &Bed) -> anyhow::Result<(Vec<String>, Vec<String>)> {
 }
 
 /// Reads the first slice, whole and in part, itself and through a node.
-fn reads_the_same(bed: &Bed, purpose: &str) -> anyhow::Result<()> {
+fn reads_the_same(bed: &TestCluster, purpose: &str) -> anyhow::Result<()> {
     let (key, original) =
         (format!("main/{STUDY}/{STUDY}01/{STUDY}0100001"), fs::read(bed.cluster.dir.join("study/ct-0001.dcm"))?);
     for (range, wanted) in [("0-", &original[..]), ("262100-300000", &original[262_100..=300_000])] {
@@ -67,7 +67,7 @@ fn reads_the_same(bed: &Bed, purpose: &str) -> anyhow::Result<()> {
 
 #[test]
 fn a_held_study_goes_cold_by_itself_reads_the_same_and_comes_back_when_it_is_read() -> anyhow::Result<()> {
-    let mut bed = Bed::prepared(TMP, 3, 1)?;
+    let mut bed = TestCluster::prepared(TMP, 3, 1)?;
     bed.cluster.configure("[gc]\ninterval_s = 1\n")?;
     bed.cluster.start(|_| true)?;
     bed.form()?;
@@ -122,7 +122,7 @@ fn a_real_ct_halves_is_opened_by_the_document_alone_and_outlives_the_catalog() -
                 sep='\\n')";
     let found = output(Command::new(&python).args(["-c", find]))?;
     let [path, study, series, instance] = found.lines().collect::<Vec<_>>()[..] else { anyhow::bail!("{found}") };
-    let mut bed = Bed::prepared(TMP, 3, 1)?;
+    let mut bed = TestCluster::prepared(TMP, 3, 1)?;
     bed.cluster.configure("[gc]\ninterval_s = 1\n")?;
     bed.cluster.start(|_| true)?;
     bed.form()?;
@@ -170,7 +170,7 @@ fn a_real_ct_halves_is_opened_by_the_document_alone_and_outlives_the_catalog() -
 }
 
 /// Makes the catalog again from the volumes.
-fn lose_the_catalog(bed: &mut Bed) -> anyhow::Result<()> {
+fn lose_the_catalog(bed: &mut TestCluster) -> anyhow::Result<()> {
     bed.cluster.stop(PATIENCE, |_| true)?;
     let (program, nodes) = (bin_dir()?.join("pacsvault-node"), &bed.cluster.nodes);
     let inventories: Vec<PathBuf> = nodes.iter().map(|one| one.config.with_extension("inventory")).collect();

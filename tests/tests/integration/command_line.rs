@@ -23,18 +23,18 @@ use pacsvault_model::{
     documents::{DELETE_MARKER, SCRATCH},
     wire::v1,
 };
-use pacsvault_testkit::{Bed, disk::rot, refusal::says};
+use pacsvault_testkit::{TestCluster, disk::rot, refusal::says};
 use serde_json::Value;
 
 /// A cluster made and asked through the command line alone.
 struct Scene {
-    bed: Bed,
+    bed: TestCluster,
     dir: PathBuf,
 }
 
 impl Scene {
     fn set(sites: usize, nodes: usize) -> anyhow::Result<Self> {
-        let mut bed = Bed::prepared(env!("CARGO_TARGET_TMPDIR"), sites, nodes)?;
+        let mut bed = TestCluster::prepared(env!("CARGO_TARGET_TMPDIR"), sites, nodes)?;
         // Small volumes have small segments, which the test on damage reads as a whole.
         bed.cluster.shrink("2GiB")?;
         bed.cluster.start(|_| true)?;

@@ -11,7 +11,7 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use pacsvault_harness::{DEV_PORT_COUNT, DevCluster, free_ports, output};
-use pacsvault_testkit::{PATIENCE, bed::bin_dir, refusal::says};
+use pacsvault_testkit::{PATIENCE, cluster::bin_dir, refusal::says};
 use tempfile::TempDir;
 
 const STUDY: &str = "2.25.7000000000001";

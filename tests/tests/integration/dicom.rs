@@ -11,7 +11,7 @@ use std::{
 
 use anyhow::{Context, ensure};
 use pacsvault_harness::{Cluster, Gateway, free_ports, output};
-use pacsvault_testkit::{Bed, PATIENCE, python, refusal::says};
+use pacsvault_testkit::{PATIENCE, TestCluster, python, refusal::says};
 
 const TMP: &str = env!("CARGO_TARGET_TMPDIR");
 const RIGHTS: &str = "default_allow = [\"store\", \"query\", \"retrieve\"]";
@@ -28,7 +28,7 @@ fn peer(title: &str, port: u16) -> String {
 #[test]
 fn all_services_hold_and_commitment_is_honest_without_a_site_and_after_a_kill() -> anyhow::Result<()> {
     let python = &python()?;
-    Bed::running(TMP, 3, 2)?.run(|bed| {
+    TestCluster::running(TMP, 3, 2)?.run(|bed| {
         let (own, secure) = (own_port()?, own_port()?);
         let certificate = "cert = \"../pki/node-a1.pem\"\nkey = \"../pki/node-a1.key\"";
         let more = format!(
@@ -61,7 +61,7 @@ fn all_services_hold_and_commitment_is_honest_without_a_site_and_after_a_kill() 
 #[test]
 fn every_sample_comes_back_identical_by_every_way() -> anyhow::Result<()> {
     let python = &python()?;
-    Bed::running(TMP, 3, 2)?.run(|bed| {
+    TestCluster::running(TMP, 3, 2)?.run(|bed| {
         let port = own_port()?;
         let gateway = Gateway::start(&bed.cluster, "gateway", RIGHTS, &peer("PEER", port))?;
         let tools = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/tools");
@@ -140,7 +140,7 @@ fn sent(gateway: &Gateway, dir: &Path) -> anyhow::Result<()> {
 
 #[test]
 fn what_was_acknowledged_outlives_a_killed_gateway_and_a_killed_site() -> anyhow::Result<()> {
-    Bed::running(TMP, 3, 2)?.run(|bed| {
+    TestCluster::running(TMP, 3, 2)?.run(|bed| {
         let port = own_port()?;
         let mut first = Gateway::start(&bed.cluster, "first", RIGHTS, "")?;
         let second = Gateway::start(&bed.cluster, "second", RIGHTS, &peer("MOVESCU", port))?;
@@ -209,7 +209,7 @@ fn by_others(gateway: &Gateway, dir: &Path, uid: &str, port: u16) -> anyhow::Res
 
 #[test]
 fn a_corrected_patient_counts_at_once_and_can_be_taken_back() -> anyhow::Result<()> {
-    Bed::running(TMP, 3, 2)?.run(|bed| {
+    TestCluster::running(TMP, 3, 2)?.run(|bed| {
         let gateway = Gateway::start(&bed.cluster, "gateway", RIGHTS, "")?;
         let run = |arguments: &[&str]| output(bed.cluster.client().args(arguments));
         let ((first_dir, first), (second_dir, second)) = (study(&bed.cluster, 1)?, study(&bed.cluster, 2)?);
@@ -239,7 +239,7 @@ fn a_corrected_patient_counts_at_once_and_can_be_taken_back() -> anyhow::Result<
 
 #[test]
 fn orthanc_forwards_a_study_has_it_committed_and_reads_it_back() -> anyhow::Result<()> {
-    Bed::running(TMP, 3, 2)?.run(|bed| {
+    TestCluster::running(TMP, 3, 2)?.run(|bed| {
         let (dicom, http) = (own_port()?, own_port()?);
         let gateway = Gateway::start(&bed.cluster, "gateway", "", &peer("ORTHANC", dicom))?;
         let (dir, uid) = study(&bed.cluster, 1)?;

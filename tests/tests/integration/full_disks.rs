@@ -10,12 +10,12 @@ use std::{
 
 use anyhow::Context;
 use pacsvault_model::layout::VolumeState;
-use pacsvault_testkit::{Bed, PATIENCE, Scene, Shape, disk::SmallDisk, refusal::says};
+use pacsvault_testkit::{PATIENCE, Scene, Shape, TestCluster, disk::SmallDisk, refusal::says};
 
 const TMP: &str = env!("CARGO_TARGET_TMPDIR");
 
 /// Mounts a small disk for `part` (`volume` or `data`) of node `name`. Requires root.
-fn small_disk(bed: &mut Bed, name: &str, part: &str, mib: u32) -> anyhow::Result<()> {
+fn small_disk(bed: &mut TestCluster, name: &str, part: &str, mib: u32) -> anyhow::Result<()> {
     let home = bed.node(name).config.parent().unwrap_or(Path::new("/")).join(part);
     bed.disks.push(SmallDisk::mount(&home, mib)?);
     Ok(())
@@ -23,7 +23,7 @@ fn small_disk(bed: &mut Bed, name: &str, part: &str, mib: u32) -> anyhow::Result
 
 #[test]
 fn a_full_disk_under_the_shards_loses_nothing_and_stops_nobody() -> anyhow::Result<()> {
-    let mut bed = Bed::prepared(TMP, 3, 2)?;
+    let mut bed = TestCluster::prepared(TMP, 3, 2)?;
     small_disk(&mut bed, "c1", "volume", 96)?;
     bed.cluster.start(|_| true)?;
     bed.form()?;
@@ -60,7 +60,7 @@ fn talkative() -> Shape {
 }
 
 /// Waits until `name` has ended by itself, and returns the reason it gave.
-fn ended(bed: &mut Bed, name: &str) -> anyhow::Result<String> {
+fn ended(bed: &mut TestCluster, name: &str) -> anyhow::Result<String> {
     let began = Instant::now();
     loop {
         for (ended, status) in bed.cluster.reap()? {
@@ -78,7 +78,7 @@ fn ended(bed: &mut Bed, name: &str) -> anyhow::Result<String> {
 
 #[test]
 fn a_full_disk_under_the_log_of_one_node_leaves_the_others_working() -> anyhow::Result<()> {
-    let mut bed = Bed::prepared(TMP, 3, 2)?;
+    let mut bed = TestCluster::prepared(TMP, 3, 2)?;
     small_disk(&mut bed, "a1", "data", 192)?;
     bed.cluster.start(|_| true)?;
     bed.form()?;
@@ -101,7 +101,7 @@ fn a_full_disk_under_the_log_of_one_node_leaves_the_others_working() -> anyhow::
 
 #[test]
 fn full_disks_under_all_logs_refuse_writes_and_keep_what_was_acknowledged() -> anyhow::Result<()> {
-    let mut bed = Bed::prepared(TMP, 3, 1)?;
+    let mut bed = TestCluster::prepared(TMP, 3, 1)?;
     for name in ["a1", "b1", "c1"] {
         small_disk(&mut bed, name, "data", 192)?;
     }

@@ -9,7 +9,7 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use pacsvault_harness::{Cluster, output};
-use pacsvault_testkit::{Bed, python};
+use pacsvault_testkit::{TestCluster, python};
 use serde_json::{Value, json};
 
 const TMP: &str = env!("CARGO_TARGET_TMPDIR");
@@ -104,7 +104,7 @@ impl Scene<'_> {
 #[test]
 fn media_open_elsewhere_are_registered_and_bring_back_the_same_bytes() -> Result<()> {
     let python = python()?;
-    Bed::running(TMP, 3, 1)?.run(|bed| {
+    TestCluster::running(TMP, 3, 1)?.run(|bed| {
         let scene = Scene { cluster: &bed.cluster, python: &python };
         scene.fill()?;
         what_is_chosen_opens_elsewhere(&scene)?;

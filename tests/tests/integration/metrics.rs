@@ -14,7 +14,7 @@ use pacsvault_client::Source;
 use pacsvault_coordinator::{GetQuery, PutHeader};
 use pacsvault_model::{catalog::govern::Govern, ids::ObjectKey, wire::v1};
 use pacsvault_ports::peer::Request;
-use pacsvault_testkit::{Bed, Operator, PATIENCE, history::Content};
+use pacsvault_testkit::{Operator, PATIENCE, TestCluster, history::Content};
 
 #[path = "../../../node/src/telemetry/table.rs"]
 #[allow(dead_code, reason = "labels and words are for people")]
@@ -50,7 +50,7 @@ fn types(text: &str) -> impl Iterator<Item = (String, String)> {
 
 #[test]
 fn nodes_tell_what_the_table_of_metrics_promises_and_nothing_else() -> anyhow::Result<()> {
-    Bed::running(TMP, 3, 1)?.run(|bed| {
+    TestCluster::running(TMP, 3, 1)?.run(|bed| {
         let key: ObjectKey = "main/1.2.826.0.8/1.2.826.0.8.1/1.2.826.0.8.1.1".parse()?;
         let (content, bytes) = Content::draw(8, 3 << 20);
         let client = bed.client(true)?;

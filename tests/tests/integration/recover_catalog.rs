@@ -6,7 +6,7 @@ use anyhow::{Context, ensure};
 use pacsvault_coordinator::PutHeader;
 use pacsvault_harness::output;
 use pacsvault_model::{catalog::command::Attribute, documents::DELETE_MARKER};
-use pacsvault_testkit::{Bed, PATIENCE, bed::bin_dir};
+use pacsvault_testkit::{PATIENCE, TestCluster, cluster::bin_dir};
 use serde_json::Value;
 
 const TMP: &str = env!("CARGO_TARGET_TMPDIR");
@@ -17,7 +17,7 @@ fn rows(command: &mut Command) -> anyhow::Result<Vec<Value>> {
 }
 
 /// All that people see of what is stored: every version, with its time, content and writer, and attributes.
-fn seen(bed: &Bed) -> anyhow::Result<Vec<String>> {
+fn seen(bed: &TestCluster) -> anyhow::Result<Vec<String>> {
     let client = || bed.cluster.client();
     let mut seen = Vec::new();
     for collection in rows(client().arg("ls"))? {
@@ -38,7 +38,7 @@ fn seen(bed: &Bed) -> anyhow::Result<Vec<String>> {
 
 #[test]
 fn a_catalog_that_is_lost_everywhere_is_made_again_from_the_volumes() -> anyhow::Result<()> {
-    Bed::running(TMP, 3, 1)?.run(|bed| {
+    TestCluster::running(TMP, 3, 1)?.run(|bed| {
         let dir = bed.cluster.dir.clone();
         let (study, note) = (dir.join("study"), dir.join("note.txt"));
         output(bed.cluster.client().args(["study", "generate"]).arg(&study).args(["--slices", "6", "--frames", "20"]))?;

@@ -9,7 +9,7 @@ use std::{
 use pacsvault_runtime::wall_now;
 use pacsvault_security::Authority;
 use pacsvault_testkit::{
-    Bed, PATIENCE,
+    PATIENCE, TestCluster,
     refusal::{refused, says},
 };
 use rcgen::{CertificateParams, ExtendedKeyUsagePurpose, Issuer, KeyPair, KeyUsagePurpose, SanType};
@@ -17,7 +17,7 @@ use rcgen::{CertificateParams, ExtendedKeyUsagePurpose, Issuer, KeyPair, KeyUsag
 const TMP: &str = env!("CARGO_TARGET_TMPDIR");
 
 /// One prepared node with a copy of its configuration in which `from` is replaced.
-fn changed(bed: &Bed, from: &str, to: &str) -> anyhow::Result<PathBuf> {
+fn changed(bed: &TestCluster, from: &str, to: &str) -> anyhow::Result<PathBuf> {
     let config = &bed.cluster.nodes[0].config;
     let text = fs::read_to_string(config)?;
     anyhow::ensure!(text.contains(from), "the configuration has no {from:?}:\n{text}");
@@ -26,7 +26,7 @@ fn changed(bed: &Bed, from: &str, to: &str) -> anyhow::Result<PathBuf> {
     Ok(path)
 }
 
-fn refused_with(bed: &Bed, from: &str, to: &str, words: &[&str]) -> anyhow::Result<()> {
+fn refused_with(bed: &TestCluster, from: &str, to: &str, words: &[&str]) -> anyhow::Result<()> {
     says(&refused(&bed.cluster.bin, &changed(bed, from, to)?)?, words)
 }
 
@@ -45,7 +45,7 @@ fn certify(pki: &Path, uri: &str, stem: &str) -> anyhow::Result<()> {
 
 #[test]
 fn a_node_with_wrong_certificates_says_which_are_needed() -> anyhow::Result<()> {
-    Bed::prepared(TMP, 1, 1)?.run(|bed| {
+    TestCluster::prepared(TMP, 1, 1)?.run(|bed| {
         let other = bed.cluster.dir.join("other");
         Authority::create(&other, wall_now())?;
         bed.cluster.issue(&other, "node", "a1")?;
@@ -78,7 +78,7 @@ fn a_node_with_wrong_certificates_says_which_are_needed() -> anyhow::Result<()> 
 
 #[test]
 fn a_typing_error_in_the_configuration_is_refused_with_its_place() -> anyhow::Result<()> {
-    Bed::prepared(TMP, 1, 1)?.run(|bed| {
+    TestCluster::prepared(TMP, 1, 1)?.run(|bed| {
         refused_with(bed, "site = ", "sight = ", &["sight", "line 2", "unknown field"])?;
         refused_with(bed, "capacity = ", "capacty = ", &["capacty", "unknown field"])?;
         refused_with(bed, "16GiB", "16 bananas", &["volumes.capacity", "bananas", "GiB"])?;
@@ -91,14 +91,14 @@ fn a_typing_error_in_the_configuration_is_refused_with_its_place() -> anyhow::Re
 
 #[test]
 fn disks_that_are_not_this_nodes_are_refused_and_left_alone() -> anyhow::Result<()> {
-    Bed::prepared(TMP, 2, 1)?.run(|bed| {
+    TestCluster::prepared(TMP, 2, 1)?.run(|bed| {
         bed.cluster.start(|_| true)?;
         bed.form()?;
         bed.cluster.stop(PATIENCE, |_| true)?;
         let homes: Vec<PathBuf> =
             bed.cluster.nodes.iter().filter_map(|node| Some(node.config.parent()?.to_path_buf())).collect();
         let (own, aside) = (homes[0].join("volume"), homes[0].join("aside"));
-        let refused = |bed: &Bed| refused(&bed.cluster.bin, &bed.cluster.nodes[0].config);
+        let refused = |bed: &TestCluster| refused(&bed.cluster.bin, &bed.cluster.nodes[0].config);
 
         // The disk is not mounted: an empty directory where a volume was.
         fs::rename(&own, &aside)?;
@@ -138,7 +138,7 @@ fn disks_that_are_not_this_nodes_are_refused_and_left_alone() -> anyhow::Result<
 
 #[test]
 fn a_volume_of_another_cluster_is_refused() -> anyhow::Result<()> {
-    Bed::prepared(TMP, 1, 1)?.run(|bed| {
+    TestCluster::prepared(TMP, 1, 1)?.run(|bed| {
         bed.cluster.start(|_| true)?;
         let volume = bed.cluster.dir.join("a1/volume");
         bed.until(PATIENCE, "the volume to be formatted", || Ok(volume.join("volume.id").exists()))?;
@@ -159,7 +159,7 @@ fn a_volume_of_another_cluster_is_refused() -> anyhow::Result<()> {
 
 #[test]
 fn what_is_in_use_is_not_shared() -> anyhow::Result<()> {
-    Bed::prepared(TMP, 1, 1)?.run(|bed| {
+    TestCluster::prepared(TMP, 1, 1)?.run(|bed| {
         bed.cluster.start(|_| true)?;
         bed.form()?;
         let node = &bed.cluster.nodes[0];

@@ -21,8 +21,8 @@ use pacsvault_model::{
 };
 use pacsvault_ports::peer::{Freshness, Peer, Reply, Request, Target};
 use pacsvault_testkit::{
-    Bed, Operator, PATIENCE, Scene, Shape,
-    bed::credentials,
+    Operator, PATIENCE, Scene, Shape, TestCluster,
+    cluster::credentials,
     operator::ordered,
     refusal::{refused, says},
     scene::HASTE,
@@ -35,7 +35,7 @@ const HEALED_WITHIN: Duration = Duration::from_secs(300);
 
 /// Six nodes of the previous release, founded.
 fn previous_cluster(previous: &Path) -> anyhow::Result<Scene> {
-    let mut bed = Bed::prepared(TMP, 3, 2)?;
+    let mut bed = TestCluster::prepared(TMP, 3, 2)?;
     for node in &mut bed.cluster.nodes {
         node.bin = Some(previous.to_path_buf());
     }

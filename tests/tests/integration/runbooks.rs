@@ -4,14 +4,14 @@
 use anyhow::Context;
 use pacsvault_model::layout::{NodeState, Volume};
 use pacsvault_testkit::{
-    Bed, Operator, PATIENCE,
+    Operator, PATIENCE, TestCluster,
     runbook::{follow, on_machines, shell},
 };
 
 const TMP: &str = env!("CARGO_TARGET_TMPDIR");
 
-fn bed(nodes: usize) -> anyhow::Result<Bed> {
-    on_machines(Bed::prepared(TMP, 3, nodes)?)
+fn bed(nodes: usize) -> anyhow::Result<TestCluster> {
+    on_machines(TestCluster::prepared(TMP, 3, nodes)?)
 }
 
 const STORE: &str = "pacsvault --config client.toml study generate study --slices 20 --frames 3 && pacsvault --config \

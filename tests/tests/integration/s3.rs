@@ -3,7 +3,7 @@
 use std::{path::Path, process::Command};
 
 use pacsvault_harness::{Gateway, free_ports, output};
-use pacsvault_testkit::{Bed, python};
+use pacsvault_testkit::{TestCluster, python};
 
 const TMP: &str = env!("CARGO_TARGET_TMPDIR");
 /// The certificate of a gateway is one of a client; that of a node is fit for a server.
@@ -12,7 +12,7 @@ const TLS: &str = "tls = { cert = \"../pki/node-a1.pem\", key = \"../pki/node-a1
 /// Runs `parts` one after the other before three sites of so many `nodes`, and two gateways. The second one speaks TLS.
 fn judged(nodes: usize, parts: &[&str]) -> anyhow::Result<()> {
     let python = python()?;
-    Bed::running(TMP, 3, nodes)?.run(|bed| {
+    TestCluster::running(TMP, 3, nodes)?.run(|bed| {
         let cluster = &bed.cluster;
         let start = |name: &str, more: &str| {
             let s3 = format!("[s3]\nlisten = \"127.0.0.1:{}\"\nlifecycle_interval_s = 1\n{more}", free_ports(1)?[0]);

@@ -5,13 +5,13 @@ use std::{fs, process::Command, time::Duration};
 use anyhow::ensure;
 use pacsvault_model::health::report::MayStop;
 use pacsvault_ports::peer::{Reply, Request};
-use pacsvault_testkit::{Bed, Operator, PATIENCE, scene::HASTE};
+use pacsvault_testkit::{Operator, PATIENCE, TestCluster, scene::HASTE};
 
 const TMP: &str = env!("CARGO_TARGET_TMPDIR");
 
 #[test]
 fn a_node_is_alive_long_before_its_volumes_are_open() -> anyhow::Result<()> {
-    let mut bed = Bed::prepared(TMP, 1, 1)?;
+    let mut bed = TestCluster::prepared(TMP, 1, 1)?;
     let port = bed.cluster.dir.join("inject.json");
     let slow = |millis: u64| -> anyhow::Result<()> {
         let next = port.with_extension("next");
@@ -39,7 +39,7 @@ fn a_node_is_alive_long_before_its_volumes_are_open() -> anyhow::Result<()> {
 }
 
 /// What a preStop hook does: the node's own program, configuration and certificate.
-fn leave(bed: &Bed, name: &str, wait: &str) -> anyhow::Result<(bool, String)> {
+fn leave(bed: &TestCluster, name: &str, wait: &str) -> anyhow::Result<(bool, String)> {
     let mut program = Command::new(bed.cluster.bin.join("pacsvault-node"));
     let output =
         program.arg("--config").arg(&bed.node(name).config).args(["--ok-to-stop", "--timeout", wait]).output()?;
@@ -48,7 +48,7 @@ fn leave(bed: &Bed, name: &str, wait: &str) -> anyhow::Result<(bool, String)> {
 
 #[test]
 fn nodes_are_let_go_one_at_a_time_and_the_leader_hands_over_first() -> anyhow::Result<()> {
-    let mut bed = Bed::prepared(TMP, 3, 1)?;
+    let mut bed = TestCluster::prepared(TMP, 3, 1)?;
     bed.cluster.configure(HASTE)?;
     bed.cluster.start(|_| true)?;
     bed.form()?;
@@ -60,7 +60,7 @@ fn nodes_are_let_go_one_at_a_time_and_the_leader_hands_over_first() -> anyhow::R
         ensure!(granted, "{said}");
         let status = bed.status_of(&first)?;
         ensure!(status.leader.is_some() && status.leader != status.node, "it leads still: {status:?}");
-        let ask = |bed: &Bed, of: &str, node: &str| -> anyhow::Result<MayStop> {
+        let ask = |bed: &TestCluster, of: &str, node: &str| -> anyhow::Result<MayStop> {
             match bed.ask(of, Request::MayStop(node.parse()?), Duration::from_secs(10))? {
                 Reply::MayStop(answer) => Ok(answer),
                 other => anyhow::bail!("answered {other:?}"),

@@ -11,7 +11,7 @@ use std::{
 use anyhow::{Context, ensure};
 use pacsvault_model::{catalog::Command, layout::VolumeState};
 use pacsvault_ports::peer::{ErrorCode, Reply, Request, Warning};
-use pacsvault_testkit::{Bed, Operator, Scene, Shape, disk};
+use pacsvault_testkit::{Operator, Scene, Shape, TestCluster, disk};
 
 const TMP: &str = env!("CARGO_TARGET_TMPDIR");
 /// For whatever takes seconds.
@@ -19,7 +19,7 @@ const SOON: Duration = Duration::from_secs(90);
 
 /// Three sites with a node each, and volumes of small segments.
 fn small() -> anyhow::Result<Scene> {
-    let mut bed = Bed::prepared(TMP, 3, 1)?;
+    let mut bed = TestCluster::prepared(TMP, 3, 1)?;
     bed.cluster.shrink("640MiB")?;
     bed.cluster.start(|_| true)?;
     bed.form()?;
@@ -27,7 +27,7 @@ fn small() -> anyhow::Result<Scene> {
 }
 
 /// Lets every node have as many descriptors as it has open now and `more`, or as it had at first.
-fn limit(bed: &Bed, more: Option<usize>) -> anyhow::Result<()> {
+fn limit(bed: &TestCluster, more: Option<usize>) -> anyhow::Result<()> {
     for pid in bed.cluster.pids() {
         let soft = match more {
             Some(more) => fs::read_dir(format!("/proc/{pid}/fd"))?.count() + more,
@@ -39,11 +39,11 @@ fn limit(bed: &Bed, more: Option<usize>) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn warnings(bed: &Bed) -> Vec<Warning> {
+fn warnings(bed: &TestCluster) -> Vec<Warning> {
     bed.statuses().into_values().flat_map(|status| status.warnings).collect()
 }
 
-fn all_up(bed: &Bed) -> anyhow::Result<bool> {
+fn all_up(bed: &TestCluster) -> anyhow::Result<bool> {
     let layout = bed.layout()?;
     let states: Vec<VolumeState> = layout.volumes.values().map(|volume| volume.state).collect();
     ensure!(states.iter().all(|state| *state == VolumeState::Up), "volumes are {states:?}");

@@ -15,7 +15,7 @@ use pacsvault_coordinator::PutHeader;
 use pacsvault_harness::output;
 use pacsvault_model::{catalog::CommittedVersion, ids::WriteId};
 use pacsvault_ports::peer::Scope;
-use pacsvault_testkit::Bed;
+use pacsvault_testkit::TestCluster;
 use serde_json::Value;
 
 const STUDIES: [&str; 3] = ["2.25.7000000000001", "2.25.7000000000002", "2.25.7000000000003"];
@@ -85,7 +85,7 @@ async fn attack(client: &Client, victims: &[CommittedVersion]) -> anyhow::Result
 #[test]
 fn after_an_attack_with_valid_rights_one_command_brings_everything_back() -> anyhow::Result<()> {
     let objects: u64 = if std::env::var_os("PACSVAULT_FULL").is_some() { 100_000 } else { 1_200 };
-    Bed::running(env!("CARGO_TARGET_TMPDIR"), 3, 1)?.run(|bed| {
+    TestCluster::running(env!("CARGO_TARGET_TMPDIR"), 3, 1)?.run(|bed| {
         let (cluster, client) = (&bed.cluster, bed.client(false)?);
         let (dir, admin) = (cluster.dir.display(), |line: &str| rows(cluster.admin(), line));
         let policy = cluster.dir.join("policy.toml");

@@ -13,11 +13,11 @@ use pacsvault_coordinator::PutHeader;
 use pacsvault_harness::output;
 use pacsvault_model::ids::ObjectKey;
 use pacsvault_security::SignedReceipt;
-use pacsvault_testkit::{Bed, history::Content, python, refusal::says};
+use pacsvault_testkit::{TestCluster, history::Content, python, refusal::says};
 
 const TMP: &str = env!("CARGO_TARGET_TMPDIR");
 
-fn stored(bed: &Bed, size: usize) -> anyhow::Result<(ObjectKey, Content, Vec<u8>)> {
+fn stored(bed: &TestCluster, size: usize) -> anyhow::Result<(ObjectKey, Content, Vec<u8>)> {
     let key: ObjectKey = "main/1.2.826.0.8/1.2.826.0.8.1/1.2.826.0.8.1.1".parse()?;
     let (content, bytes) = Content::draw(8, size);
     let (header, source) = (PutHeader::new(key.clone(), "application/dicom"), Source::Bytes(bytes));
@@ -28,7 +28,7 @@ fn stored(bed: &Bed, size: usize) -> anyhow::Result<(ObjectKey, Content, Vec<u8>
 
 #[test]
 fn a_client_in_another_language_finds_and_reads_a_study() -> anyhow::Result<()> {
-    Bed::running(TMP, 3, 1)?.run(|bed| {
+    TestCluster::running(TMP, 3, 1)?.run(|bed| {
         let python = python()?;
         let (key, content, _) = stored(bed, 20 << 20)?;
         let (pki, read) = (bed.cluster.pki(), bed.cluster.dir.join("read"));
@@ -56,7 +56,7 @@ fn a_client_in_another_language_finds_and_reads_a_study() -> anyhow::Result<()> 
 
 #[test]
 fn openssl_sees_tls_1_3_and_is_refused_without_a_certificate() -> anyhow::Result<()> {
-    Bed::running(TMP, 1, 1)?.run(|bed| {
+    TestCluster::running(TMP, 1, 1)?.run(|bed| {
         let (pki, address) = (bed.cluster.pki(), bed.cluster.nodes[0].address.clone());
         let connect = |arguments: &[&str]| -> anyhow::Result<(bool, String)> {
             let mut command = Command::new("openssl");
@@ -87,7 +87,7 @@ fn openssl_sees_tls_1_3_and_is_refused_without_a_certificate() -> anyhow::Result
 
 #[test]
 fn openssl_verifies_a_receipt_and_refuses_an_altered_one() -> anyhow::Result<()> {
-    Bed::running(TMP, 3, 1)?.run(|bed| {
+    TestCluster::running(TMP, 3, 1)?.run(|bed| {
         let (_, _, signed) = stored(bed, 100_000)?;
         let receipt = SignedReceipt::decode(&signed)?;
         let dir = bed.cluster.dir.clone();

@@ -4,7 +4,7 @@ use std::{env, fs, path::Path};
 
 use anyhow::{Result, ensure};
 use pacsvault_harness::{DEV_PORT_COUNT, DevCluster, free_ports};
-use pacsvault_testkit::{bed::bin_dir, runbook::shell_blocks};
+use pacsvault_testkit::{cluster::bin_dir, runbook::shell_blocks};
 
 /// The first port of a development cluster that was started without `--base-port`.
 const DEFAULT_BASE_PORT: u16 = 11112;

@@ -18,7 +18,7 @@ use pacsvault_harness::{Member, Node, output};
 use pacsvault_model::layout::plan;
 use pacsvault_runtime::inject::read_applied;
 use pacsvault_testkit::{
-    Bed,
+    TestCluster,
     disk::{self, SmallDisk},
     promises::Promised,
     proof::Inventory,
@@ -110,7 +110,7 @@ pub struct Options<'a> {
 /// The driver.
 pub struct Local {
     /// The cluster.
-    pub bed: Bed,
+    pub bed: TestCluster,
     wan: Option<ProxyNetwork>,
     /// Nodes that each site can ever have.
     seats: BTreeMap<String, usize>,
@@ -141,7 +141,7 @@ impl Local {
             witness: topology.witnesses.contains(site),
             seat: wan.as_ref().map(|wan| wan.place(name).clone()),
         };
-        let mut bed = Bed::planned(&options.bin, tmp, &names.map(member).collect::<Vec<_>>())?;
+        let mut bed = TestCluster::planned(&options.bin, tmp, &names.map(member).collect::<Vec<_>>())?;
         bed.cluster.shrink(CAPACITY)?;
         let mut local = Self {
             bed,

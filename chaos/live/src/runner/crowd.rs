@@ -47,7 +47,7 @@ impl Runner<'_> {
         let study = format!("1.2.826.0.7.{}", rand::random::<u32>());
         let key = |name: &str| format!("main/{study}/@/{name}").parse::<ObjectKey>();
         let (large, small) = (key("large")?, key("small")?);
-        self.eyes.wait(async {
+        self.observer.wait(async {
             for (key, size) in [(&large, LARGE_BYTES), (&small, SMALL_BYTES)] {
                 let header = PutHeader::new(key.clone(), "application/octet-stream");
                 client.put(header, &Source::Bytes(vec![7; size].into()), &|_| {}).await?;
@@ -55,7 +55,7 @@ impl Runner<'_> {
             anyhow::Ok(())
         })?;
         let reading = Arc::new(AtomicUsize::new(0));
-        let readers = self.eyes.wait(async {
+        let readers = self.observer.wait(async {
             let readers = (0..count).map(|_| dawdle(client.clone(), large.clone(), reading.clone()));
             readers.collect::<JoinSet<()>>()
         });
@@ -67,10 +67,10 @@ impl Runner<'_> {
         for at in 0..self.active.len() {
             let Some(crowd) = &self.active[at].crowd else { continue };
             let (client, small) = (crowd.client.clone(), crowd.small.clone());
-            let eyes = self.eyes.clone();
+            let observer = self.observer.clone();
             self.until(self.limits.served, "a small read through the node that serves the slow readers", || {
                 let read = async { client.get(GetQuery::whole(small.clone())).await?.bytes().await };
-                match eyes.wait(async { tokio::time::timeout(TRY_FOR, read).await }) {
+                match observer.wait(async { tokio::time::timeout(TRY_FOR, read).await }) {
                     Ok(Ok(_)) => None,
                     Ok(Err(fault)) => Some(fault.to_string()),
                     Err(_) => Some(format!("no response within {} s", TRY_FOR.as_secs())),

@@ -90,9 +90,9 @@ impl Runner<'_> {
         let alone: Vec<String> = alone.map(|node| node.name.clone()).collect();
         let alone = self.running(&alone);
         for name in &alone {
-            let (eyes, name) = (self.eyes.clone(), name.clone());
+            let (observer, name) = (self.observer.clone(), name.clone());
             self.until(SHOWN_WITHIN, &format!("node {name} to be isolated"), || {
-                let asked = eyes.ask(&name, Request::Layout(Freshness::Linearizable), ANSWER_WITHIN);
+                let asked = observer.ask(&name, Request::Layout(Freshness::Linearizable), ANSWER_WITHIN);
                 asked.is_ok().then(|| "the node can still reach a quorum".to_owned())
             })?;
         }
@@ -183,9 +183,9 @@ impl Runner<'_> {
         what: &str,
         wanted: impl Fn(VolumeState) -> bool,
     ) -> anyhow::Result<()> {
-        let eyes = self.eyes.clone();
+        let observer = self.observer.clone();
         self.until(SHOWN_WITHIN, &format!("node {node} to {what}"), || {
-            match eyes.ask(node, Request::Status, ANSWER_WITHIN) {
+            match observer.ask(node, Request::Status, ANSWER_WITHIN) {
                 Ok(Reply::Status(status))
                     if !status.volumes.is_empty() && status.volumes.iter().all(|one| wanted(one.state)) =>
                 {
@@ -203,9 +203,9 @@ impl Runner<'_> {
 
     fn seen_still(&mut self, nodes: &[String]) -> anyhow::Result<String> {
         for name in nodes {
-            let (eyes, name) = (self.eyes.clone(), name.clone());
+            let (observer, name) = (self.observer.clone(), name.clone());
             self.until(SHOWN_WITHIN, &format!("node {name} to stop responding"), || {
-                let asked = eyes.ask(&name, Request::Status, Duration::from_millis(200));
+                let asked = observer.ask(&name, Request::Status, Duration::from_millis(200));
                 asked.is_ok().then(|| "the node still responds".to_owned())
             })?;
         }
@@ -216,7 +216,7 @@ impl Runner<'_> {
     pub(super) fn seen_damage(&mut self, nodes: &[String]) -> anyhow::Result<String> {
         let mut found = BTreeMap::new();
         for name in nodes {
-            let Reply::Status(status) = self.eyes.ask(name, Request::Status, ANSWER_WITHIN)? else {
+            let Reply::Status(status) = self.observer.ask(name, Request::Status, ANSWER_WITHIN)? else {
                 bail!("node {name} sent an unexpected response to a status request");
             };
             found.insert(name.clone(), status.volumes.iter().map(|volume| volume.scrub.damaged).sum());

@@ -39,7 +39,7 @@ impl Runner<'_> {
             Fault::Fill => active.nodes.iter().try_for_each(|name| self.driver.fill(name))?,
             Fault::SlowDisk { delay_ms } => self.inject(&active.nodes, |inject| inject.disk_delay_ms = delay_ms)?,
             Fault::FailSync => {
-                active.old = Some(self.eyes.member(active.nodes.first().context("the fault has no target node")?)?);
+                active.old = Some(self.observer.member(active.nodes.first().context("the fault has no target node")?)?);
                 self.inject(&active.nodes, |inject| inject.fail_sync = true)?;
             }
             Fault::Clock { step_ms } => self.inject(&active.nodes, |inject| inject.wall_offset_ms = step_ms)?,
@@ -48,14 +48,14 @@ impl Runner<'_> {
                 let site = self.roomy(wanted).context("cannot add a node: the emulated network has no free address")?;
                 let name = self.driver.add_node(&site)?;
                 active.nodes = vec![name.clone()];
-                self.eyes.watch(self.driver.addresses());
+                self.observer.watch(self.driver.addresses());
                 return Ok(Some(name));
             }
             Fault::Retire => {
-                let id = self.eyes.member(active.nodes.first().context("the fault has no target node")?)?;
+                let id = self.observer.member(active.nodes.first().context("the fault has no target node")?)?;
                 active.old = Some(id);
                 let order = Command::SetDrain { target: DrainTarget::Node(id), draining: true };
-                self.eyes.order(&order, self.limits.served)?;
+                self.observer.order(&order, self.limits.served)?;
             }
             Fault::Upgrade => active.nodes.iter().try_for_each(|name| self.driver.upgrade(name))?,
             Fault::Sever { .. } => {
@@ -67,7 +67,7 @@ impl Runner<'_> {
             Fault::Restore => self.while_stopped(&active.nodes, |driver, name| driver.copy(name))?,
             Fault::Move => {
                 self.while_stopped(&active.nodes, |driver, name| driver.relocate(name))?;
-                self.eyes.watch(self.driver.addresses());
+                self.observer.watch(self.driver.addresses());
             }
             Fault::SlowReaders { count } => active.crowd = Some(self.gather(count)?),
             Fault::Isolate | Fault::Deafen | Fault::Mute | Fault::Split | Fault::Slow { .. } => {}
@@ -95,7 +95,7 @@ impl Runner<'_> {
 
     fn burn(&mut self, active: &mut Active) -> anyhow::Result<()> {
         let name = active.nodes.first().context("the fault has no target node")?.clone();
-        let id = self.eyes.member(&name)?;
+        let id = self.observer.member(&name)?;
         active.old = Some(id);
         self.driver.kill(&active.nodes)?;
         self.driver.wipe(&name)?;
@@ -104,8 +104,8 @@ impl Runner<'_> {
 
     /// The operator's word that a node's volumes never come back, so that they are rebuilt at once.
     fn give_up(&mut self, node: NodeId) -> anyhow::Result<()> {
-        for volume in self.eyes.volumes_of(node)? {
-            self.eyes.order(&Command::SetVolumeState { volume, state: VolumeState::Fenced }, self.limits.served)?;
+        for volume in self.observer.volumes_of(node)? {
+            self.observer.order(&Command::SetVolumeState { volume, state: VolumeState::Fenced }, self.limits.served)?;
         }
         Ok(())
     }
@@ -123,16 +123,16 @@ impl Runner<'_> {
     /// Has nodes verify all they hold, and waits for it.
     fn verify(&mut self, nodes: &[String]) -> anyhow::Result<()> {
         for name in nodes {
-            let (eyes, name) = (self.eyes.clone(), name.clone());
+            let (observer, name) = (self.observer.clone(), name.clone());
             let within = Duration::from_secs(2);
             self.until(self.limits.whole, &format!("node {name} to start a scrub"), || {
-                eyes.ask(&name, Request::ScrubNow(None), within).err().map(|error| error.to_string())
+                observer.ask(&name, Request::ScrubNow(None), within).err().map(|error| error.to_string())
             })?;
         }
         for name in nodes {
-            let (eyes, name) = (self.eyes.clone(), name.clone());
+            let (observer, name) = (self.observer.clone(), name.clone());
             self.until(self.limits.healed, &format!("node {name} to finish its scrub"), || {
-                match eyes.ask(&name, Request::Status, Duration::from_secs(2)) {
+                match observer.ask(&name, Request::Status, Duration::from_secs(2)) {
                     Ok(Reply::Status(status)) => {
                         let hurried = status.volumes.iter().any(|volume| volume.scrub.hurried);
                         hurried.then(|| "the scrub is still running".to_owned())
@@ -195,7 +195,7 @@ impl Runner<'_> {
                 self.retire(active)?;
                 let name = active.nodes.first().context("the fault has no target node")?;
                 self.driver.forget(name)?;
-                self.eyes.watch(self.driver.addresses());
+                self.observer.watch(self.driver.addresses());
                 Ok(())
             }
             Fault::Upgrade => self.driver.start(&active.nodes),
@@ -209,7 +209,8 @@ impl Runner<'_> {
                 self.in_service(&active.nodes)
             }
             Fault::Restore => {
-                let target = self.eyes.last().applied.values().map(|(applied, _)| *applied).max().unwrap_or_default();
+                let target =
+                    self.observer.last().applied.values().map(|(applied, _)| *applied).max().unwrap_or_default();
                 self.while_stopped(&active.nodes, |driver, name| driver.restore(name))?;
                 self.follow(&active.nodes, target)
             }
@@ -227,10 +228,10 @@ impl Runner<'_> {
 
     /// Waits until nodes have applied the log up to here.
     fn follow(&mut self, nodes: &[String], target: LogIndex) -> anyhow::Result<()> {
-        let (from, eyes) = (self.eyes.now_ms(), self.eyes.clone());
+        let (from, observer) = (self.observer.now_ms(), self.observer.clone());
         for name in nodes {
             self.until(self.limits.whole, &format!("node {name} to catch up with the Raft log"), || {
-                let applied = eyes.since(from).last().and_then(|look| Some(look.applied.get(name)?.0));
+                let applied = observer.since(from).last().and_then(|look| Some(look.applied.get(name)?.0));
                 (applied < Some(target))
                     .then(|| format!("the node has applied {} of {target} entries", applied.unwrap_or_default()))
             })?;
@@ -240,10 +241,10 @@ impl Runner<'_> {
 
     /// Waits until the cluster knows nodes by the addresses that they have now.
     fn told_of(&mut self, nodes: &[String]) -> anyhow::Result<()> {
-        let (eyes, addresses) = (self.eyes.clone(), self.driver.addresses());
+        let (observer, addresses) = (self.observer.clone(), self.driver.addresses());
         for name in nodes {
             self.until(self.limits.whole, &format!("the cluster to learn the new address of node {name}"), || {
-                let layout = eyes.layout().map_err(|error| error.to_string());
+                let layout = observer.layout().map_err(|error| error.to_string());
                 let layout = match layout {
                     Ok(layout) => layout,
                     Err(why) => return Some(why),
@@ -261,19 +262,21 @@ impl Runner<'_> {
     /// Retires the former life of a node, once nothing is left on it.
     fn retire(&mut self, active: &Active) -> anyhow::Result<()> {
         let id = active.old.context("the ID of the replaced node is unknown")?;
-        let eyes = self.eyes.clone();
+        let observer = self.observer.clone();
         self.until(self.limits.healed, "the drained node to be removed", || {
             let order = Command::SetNodeState { node: id, state: NodeState::Removed };
-            eyes.order(&order, Duration::from_secs(10)).err().map(|error| error.to_string())
+            observer.order(&order, Duration::from_secs(10)).err().map(|error| error.to_string())
         })
     }
 
     /// Waits until the cluster has given up all volumes of a node, by itself.
     fn given_up(&mut self, active: &Active) -> anyhow::Result<()> {
-        let (id, eyes) = (active.old.context("the ID of the replaced node is unknown")?, self.eyes.clone());
-        self.until(self.limits.whole, "the volume with the failed fsync to be fenced", || match eyes.volumes_of(id) {
-            Ok(left) => (!left.is_empty()).then(|| format!("{} volumes are still in service", left.len())),
-            Err(error) => Some(error.to_string()),
+        let (id, observer) = (active.old.context("the ID of the replaced node is unknown")?, self.observer.clone());
+        self.until(self.limits.whole, "the volume with the failed fsync to be fenced", || {
+            match observer.volumes_of(id) {
+                Ok(left) => (!left.is_empty()).then(|| format!("{} volumes are still in service", left.len())),
+                Err(error) => Some(error.to_string()),
+            }
         })
     }
 
@@ -289,8 +292,8 @@ impl Runner<'_> {
         }
         self.retire(active)?;
         self.driver.start(&active.nodes)?;
-        let (eyes, old) = (self.eyes.clone(), active.old);
-        self.until(self.limits.whole, &format!("node {name} to rejoin the cluster"), || match eyes.member(&name) {
+        let (observer, old) = (self.observer.clone(), active.old);
+        self.until(self.limits.whole, &format!("node {name} to rejoin the cluster"), || match observer.member(&name) {
             Ok(id) if Some(id) != old => None,
             Ok(_) => Some("the node still has its previous ID".to_owned()),
             Err(error) => Some(error.to_string()),

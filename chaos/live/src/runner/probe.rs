@@ -23,7 +23,7 @@ impl Runner<'_> {
     /// # Errors
     /// One of them cannot be read.
     pub(super) fn readable(&mut self, what: &str) -> anyhow::Result<()> {
-        let bytes = self.eyes.last().unreadable.unwrap_or(0);
+        let bytes = self.observer.last().unreadable.unwrap_or(0);
         let reached = self.reached();
         let client = self.readers.iter().find(|reader| {
             let site = reader.config().site.as_ref();
@@ -33,7 +33,7 @@ impl Runner<'_> {
         let session = &Session { number: SESSION, client: client.clone(), recorder: self.recorder.clone() };
         let versions = self.recorder.full(READ_MAX);
         let reads = stream::iter(&versions).map(|(key, version)| one(session, key, *version));
-        let found: Vec<anyhow::Result<()>> = self.eyes.wait(reads.buffer_unordered(READS_AT_ONCE).collect());
+        let found: Vec<anyhow::Result<()>> = self.observer.wait(reads.buffer_unordered(READS_AT_ONCE).collect());
         let (count, wrong) = (found.len(), found.into_iter().find_map(Result::err));
         self.say(&format!(
             "the cluster reports {bytes} unreadable bytes; test-read {count} versions that were fully redundant"

@@ -16,8 +16,8 @@ use pacsvault_ports::peer::{Class, ErrorCode, Freshness, Peer, Reply, Request, R
 
 use super::{waits::HEALED_FOR, *};
 use crate::{
-    eyes::Look,
     net::Carried,
+    observer::Look,
     record::{HIDDEN, NodeInfo},
 };
 
@@ -175,8 +175,8 @@ impl Scene {
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
         let runtime = runtime.expect("a runtime");
         let (dir, began) = (tempfile::tempdir().expect("a directory"), Instant::now());
-        let eyes = Arc::new(Eyes::new(Arc::new(invented()), began, runtime.handle().clone()));
-        eyes.watch(topology.nodes().into_iter().map(|name| (name.clone(), name)).collect());
+        let observer = Arc::new(ClusterObserver::new(Arc::new(invented()), began, runtime.handle().clone()));
+        observer.watch(topology.nodes().into_iter().map(|name| (name.clone(), name)).collect());
         let recorder = Arc::new(Recorder::new(began, &dir.path().join("history.jsonl")).expect("a file"));
         let over = Arc::new(AtomicBool::new(false));
         let mut threads = Vec::new();
@@ -185,7 +185,7 @@ impl Scene {
             let (recorder, shared, over) = (recorder.clone(), shared.clone(), over.clone());
             threads.push(thread::spawn(move || write_and_read(&recorder, &shared, &over, session, &site)));
         }
-        let (looking, shared_too, seen) = (eyes.clone(), shared.clone(), over.clone());
+        let (looking, shared_too, seen) = (observer.clone(), shared.clone(), over.clone());
         threads.push(thread::spawn(move || {
             while !seen.load(Ordering::Relaxed) {
                 look_around(&looking, &shared_too);
@@ -193,7 +193,7 @@ impl Scene {
             }
         }));
         let senses = Senses {
-            eyes,
+            observer,
             recorder,
             interrupt: Interrupt::fixed(None),
             limits: LIMITS,
@@ -238,12 +238,12 @@ fn write_and_read(recorder: &Recorder, shared: &Shared, over: &AtomicBool, sessi
     }
 }
 
-fn look_around(eyes: &Eyes, shared: &Shared) {
+fn look_around(observer: &ClusterObserver, shared: &Shared) {
     let down = world(shared).down.clone();
     let nodes = Topology::new(3, 2, false).nodes();
     let up: BTreeSet<String> = nodes.into_iter().filter(|name| !down.contains(name)).collect();
-    let (began_ms, leader) = (eyes.now_ms(), up.first().cloned());
-    eyes.keep(Look { began_ms, at_ms: began_ms, leader, answering: up.clone(), up, ..Look::default() });
+    let (began_ms, leader) = (observer.now_ms(), up.first().cloned());
+    observer.keep(Look { began_ms, at_ms: began_ms, leader, answering: up.clone(), up, ..Look::default() });
 }
 
 fn step_of(fault: Fault, who: Who, meanwhile: Meanwhile) -> Step {

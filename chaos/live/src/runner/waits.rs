@@ -11,7 +11,7 @@ use std::{
 use anyhow::{bail, ensure};
 
 use super::Runner;
-use crate::{eyes::Look, measure};
+use crate::{measure, observer::Look};
 
 /// Answers after which clients of a site count as served.
 const ANSWERS: u64 = 3;
@@ -23,7 +23,7 @@ impl Runner<'_> {
     pub(super) fn repairs(&mut self) -> anyhow::Result<bool> {
         let began = Instant::now();
         while began.elapsed() < self.limits.repairs {
-            if self.eyes.repairing().is_some_and(|stripes| stripes > 0) {
+            if self.observer.repairing().is_some_and(|stripes| stripes > 0) {
                 return Ok(true);
             }
             self.rest(Duration::from_millis(20))?;
@@ -34,7 +34,7 @@ impl Runner<'_> {
     /// Fails when clients of one of these sites waited too long for an acknowledged write or a read since a moment.
     pub(super) fn uninterrupted(&self, from_ms: u64, sites: &BTreeSet<String>, what: &str) -> anyhow::Result<()> {
         let limit_ms = u64::try_from(self.limits.served.as_millis())?;
-        let span = (from_ms, self.eyes.now_ms());
+        let span = (from_ms, self.observer.now_ms());
         match measure::interrupted(&self.recorder.moments(), sites, span, limit_ms) {
             Some(gap) => bail!("{gap} (the limit is {} s) for fault \"{what}\"", self.limits.served.as_secs()),
             None => Ok(()),
@@ -59,10 +59,10 @@ impl Runner<'_> {
     /// # Errors
     /// Not within the limit.
     pub fn whole(&mut self, limit: Duration) -> anyhow::Result<()> {
-        let (from, eyes) = (self.eyes.now_ms(), self.eyes.clone());
+        let (from, observer) = (self.observer.now_ms(), self.observer.clone());
         let wanted: BTreeSet<String> = self.driver.nodes().into_iter().map(|node| node.name).collect();
         self.until(limit, "all nodes to be up", || {
-            let looks = eyes.since(from);
+            let looks = observer.since(from);
             let Some(look) = looks.last() else { return Some("no status is available yet".to_owned()) };
             let missing: Vec<&String> =
                 wanted.iter().filter(|name| !look.answering.contains(*name) || !look.up.contains(*name)).collect();
@@ -76,8 +76,8 @@ impl Runner<'_> {
     /// # Errors
     /// Not within the limit.
     pub fn healed(&mut self, limit: Duration) -> anyhow::Result<()> {
-        let (from, eyes) = (self.eyes.now_ms(), self.eyes.clone());
-        self.until(limit, "full redundancy", || unhealed(&eyes.since(from)))
+        let (from, observer) = (self.observer.now_ms(), self.observer.clone());
+        self.until(limit, "full redundancy", || unhealed(&observer.since(from)))
     }
 
     /// Repeats `why_not` until it has no answer.

@@ -32,7 +32,7 @@ impl Running {
         }
         let mut child = Command::new(env!("CARGO_BIN_EXE_pacsvault-chaos"))
             .args(["run", scenario, "--seed", "5", "--minutes", "10", "--network", "direct", "--bin-dir"])
-            .arg(pacsvault_testkit::bed::bin_dir()?)
+            .arg(pacsvault_testkit::cluster::bin_dir()?)
             .arg("--out")
             .arg(&out)
             .stderr(Stdio::piped())

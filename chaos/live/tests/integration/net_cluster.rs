@@ -14,7 +14,7 @@ use pacsvault_chaos_live::{
 use pacsvault_client::{Client, Mode, Source};
 use pacsvault_coordinator::{GetQuery, PutHeader};
 use pacsvault_model::ids::ObjectKey;
-use pacsvault_testkit::{Operator, bed::bin_dir};
+use pacsvault_testkit::{Operator, cluster::bin_dir};
 
 const WAY: Duration = Duration::from_millis(10);
 const PATIENCE: Duration = Duration::from_secs(60);

@@ -15,7 +15,13 @@ use pacsvault_chaos_live::{
 fn passed(arguments: &[&str], name: &str) -> anyhow::Result<(Run, PathBuf)> {
     let out = Path::new(env!("CARGO_TARGET_TMPDIR")).join(name);
     let mut command = Command::new(env!("CARGO_BIN_EXE_pacsvault-chaos"));
-    command.arg("run").args(arguments).arg("--bin-dir").arg(pacsvault_testkit::bed::bin_dir()?).arg("--out").arg(&out);
+    command
+        .arg("run")
+        .args(arguments)
+        .arg("--bin-dir")
+        .arg(pacsvault_testkit::cluster::bin_dir()?)
+        .arg("--out")
+        .arg(&out);
     let status = command.status()?;
     let run = report::read(&out)?;
     ensure!(status.success() && run.passed, "{:#?}", run.checks);

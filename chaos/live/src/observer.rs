@@ -1,7 +1,7 @@
-//! How the harness looks at a cluster while everything burns: every node is asked for its status, the leader for its health.
+//! Polls the cluster during a run: every node for its status, and the leader for the cluster's health.
 //!
-//! **Invariants.** A node that does not answer in time counts as not answering; nothing is guessed about it. A look says when it
-//! began, so that nobody takes what was seen before a fault for what followed it.
+//! **Invariants.** A node that does not respond in time counts as unresponsive, and nothing else is assumed about it. Each
+//! poll records when it started, so that a state from before a fault is never mistaken for the state after it.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -64,8 +64,8 @@ pub struct Look {
     pub unhealed: Option<String>,
 }
 
-/// The eyes.
-pub struct Eyes {
+/// Polls the nodes of a cluster and keeps the results.
+pub struct ClusterObserver {
     peer: Arc<dyn Peer>,
     addresses: Mutex<BTreeMap<String, String>>,
     began: Instant,
@@ -77,8 +77,8 @@ fn locked<T>(of: &Mutex<T>) -> MutexGuard<'_, T> {
     of.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-impl Eyes {
-    /// Eyes that ask with the certificate of `peer`. Times count from `began`.
+impl ClusterObserver {
+    /// Creates an observer that sends its requests through `peer`. Times are measured from `began`.
     pub fn new(peer: Arc<dyn Peer>, began: Instant, runtime: Handle) -> Self {
         Self { peer, addresses: Mutex::default(), began, looks: Mutex::default(), runtime }
     }
@@ -95,11 +95,11 @@ impl Eyes {
 
     /// Looks again and again until `over`.
     pub fn open(self: &Arc<Self>, over: Arc<AtomicBool>) -> JoinHandle<()> {
-        let eyes = self.clone();
+        let observer = self.clone();
         self.runtime.spawn(async move {
             while !over.load(Ordering::Relaxed) {
-                let look = eyes.look().await;
-                eyes.keep(look);
+                let look = observer.look().await;
+                observer.keep(look);
                 tokio::time::sleep(EVERY).await;
             }
         })
@@ -216,7 +216,7 @@ impl Eyes {
     }
 }
 
-impl Operator for Eyes {
+impl Operator for ClusterObserver {
     fn names(&self) -> Vec<String> {
         let leader = self.last().leader;
         let others = locked(&self.addresses).keys().filter(|name| Some(*name) != leader.as_ref()).cloned().collect();

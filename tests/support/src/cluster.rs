@@ -1,6 +1,8 @@
-//! A cluster for one test: processes, certificates, clients, and the questions that tests ask of it.
+//! [`TestCluster`] is the cluster of one test. It adds a temporary directory, in-process clients and status queries to the
+//! processes that [`Cluster`] manages.
 //!
-//! **Invariants.** Made only while holding one of the machine's locks.
+//! **Invariants.** A test cluster holds one of the machine's lock files for as long as it exists, which limits the number
+//! of concurrent clusters.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -26,7 +28,7 @@ use pacsvault_security::{Credentials, credentials::Files};
 use pacsvault_transport::TonicPeer;
 use tokio::runtime::Runtime;
 
-use crate::{Operator, PATIENCE, disk::SmallDisk};
+use crate::{disk::SmallDisk, operator::Operator, settings::PATIENCE};
 
 /// How long one status may take: a paused node must not hold up the others' for long.
 const STATUS_DEADLINE: Duration = Duration::from_millis(700);
@@ -38,7 +40,7 @@ const TURN_LOOKED_FOR: Duration = Duration::from_millis(100);
 const LINES_SHOWN: usize = 40;
 
 /// A cluster, its clients and its place on disk. Fields are dropped in this order.
-pub struct Bed {
+pub struct TestCluster {
     /// The processes.
     pub cluster: Cluster,
     /// Small disks under some of them.
@@ -89,7 +91,7 @@ pub fn credentials(pki: &Path, stem: &str) -> anyhow::Result<Arc<Credentials>> {
     Ok(Arc::new(Credentials::load(files, wall_now())?))
 }
 
-impl Bed {
+impl TestCluster {
     /// Certificates and configurations of `sites` × `nodes` nodes under `tmp`; nothing is started.
     pub fn prepared(tmp: &str, sites: usize, nodes: usize) -> anyhow::Result<Self> {
         let bin = bin_dir()?;
@@ -303,7 +305,7 @@ impl Bed {
     }
 }
 
-impl Operator for Bed {
+impl Operator for TestCluster {
     fn names(&self) -> Vec<String> {
         self.cluster.nodes.iter().map(|node| node.name.clone()).collect()
     }
@@ -315,7 +317,7 @@ impl Operator for Bed {
     }
 }
 
-impl Drop for Bed {
+impl Drop for TestCluster {
     fn drop(&mut self) {
         if thread::panicking() {
             self.show_logs();
