@@ -10,7 +10,10 @@ use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
-use crate::{SECTOR_BYTES, random::Random};
+use crate::random::Random;
+
+/// Bytes that survive or vanish together, unless [`Options::torn_unit_bytes`](crate::Options::torn_unit_bytes) says less.
+pub const SECTOR_BYTES: usize = 4096;
 
 /// Content of a sector; `None` is zeros.
 type Sector = Option<Arc<[u8]>>;

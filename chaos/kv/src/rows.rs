@@ -1,9 +1,12 @@
 //! The one pseudo-file of a simulated checkpoint: for each row, in order, key length and value length as `u32`
 //! little-endian, then key, then value.
 
+use std::collections::BTreeMap;
+
 use pacsvault_ports::kv::KvError;
 
-use crate::{Content, error};
+/// Content in order.
+pub type Content = BTreeMap<Vec<u8>, Vec<u8>>;
 
 /// Its name.
 pub(crate) const FILE: &str = "rows";
@@ -22,7 +25,7 @@ pub(crate) fn encode(content: &Content) -> Vec<u8> {
 pub(crate) fn decode(mut bytes: &[u8]) -> Result<Content, KvError> {
     let mut content = Content::new();
     while !bytes.is_empty() {
-        let torn = || error("reading a checkpoint", "its rows end in the middle");
+        let torn = || KvError { step: "reading a checkpoint", message: "its rows end in the middle".to_owned() };
         let (lengths, rest) = bytes.split_first_chunk::<8>().ok_or_else(torn)?;
         let length = |at: usize| {
             let bytes = [lengths[at], lengths[at + 1], lengths[at + 2], lengths[at + 3]];
