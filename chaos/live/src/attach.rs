@@ -13,10 +13,10 @@ use tokio::runtime::Handle;
 use crate::{
     driver::Driver,
     interrupt::Interrupt,
+    limits::Limits,
     record::NodeInfo,
-    runner::Limits,
-    scenario::Topology,
     stage::{SESSIONS, Stage},
+    topology::Topology,
 };
 
 /// How long the cluster has to tell its layout.

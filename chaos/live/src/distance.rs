@@ -23,7 +23,7 @@ use pacsvault_testkit::{
 use crate::{
     driver::local::{Local, Options, Timings},
     net::SiteLatency,
-    scenario::Topology,
+    topology::Topology,
 };
 
 /// Round trips between any two sites, in milliseconds.

@@ -1,22 +1,30 @@
-//! Proof by fire on real processes: a cluster of node processes over an emulated wide network, sessions that write and read,
-//! a scenario of faults drawn from a seed, and a judge of everything that was answered.
+//! Tests a cluster of real processes under faults. Client sessions write and read while a scenario injects faults, and the
+//! recorded history is then checked.
 //!
 //! **Invariants.**
-//! - What is done follows from the scenario, its seed, its minutes and the topology; only timing is left to chance.
-//! - Every operation of every session is recorded before it is judged. A run passes only when each of its checks does.
-//! - A driver that lacks an ability refuses the scenario before anything is harmed.
+//! - The scenario, its seed, its duration and the topology determine the faults. Only their timing varies.
+//! - Every operation of every session is recorded before it is checked. A run passes only if all of its checks pass.
+//! - A driver that lacks a required ability rejects the scenario before any fault is injected.
 //!
-//! Modules: [`net`] (the wide network), [`attach`] (a cluster that runs already), [`driver`] (how nodes are started, killed and harmed), [`scenario`] (what is done),
-//! [`stage`] (all that a run needs, and its course), [`runner`] (step after step), [`observer`] (what is seen of the cluster), [`measure`]
-//! (figures), [`verdict`] (what must hold at the end), [`record`] (what a run leaves behind), [`report`] (what people read),
-//! [`gameday`] (commands for clusters that are not ours), [`interrupt`] (who wants it to end), [`distance`] (what it costs).
-//! Cluster, sessions and history are those of all tests: `pacsvault-testkit`.
+//! | Modules | Responsibility |
+//! |---|---|
+//! | [`topology`], [`limits`], [`record`] | The cluster's sites, the recovery time limits, and the results of a run |
+//! | [`net`], [`driver`] | The emulated network, and the control of local or Kubernetes nodes |
+//! | [`scenario`] | The faults to inject |
+//! | [`observer`], [`interrupt`] | Polling the cluster, and handling signals |
+//! | [`runner`] | Executing the steps of a scenario |
+//! | [`measure`], [`verdict`], [`report`] | Measurements, final checks and output files |
+//! | [`stage`], [`attach`] | A complete run, on a temporary or an existing cluster |
+//! | [`gameday`], [`distance`] | The `inject` and `bench-latency` commands |
+//!
+//! The test cluster, the sessions and the history come from `pacsvault-testkit`.
 
 pub mod attach;
 pub mod distance;
 pub mod driver;
 pub mod gameday;
 pub mod interrupt;
+pub mod limits;
 pub mod measure;
 pub mod net;
 pub mod observer;
@@ -25,4 +33,5 @@ pub mod report;
 pub mod runner;
 pub mod scenario;
 pub mod stage;
+pub mod topology;
 pub mod verdict;

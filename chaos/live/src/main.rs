@@ -27,8 +27,9 @@ use pacsvault_chaos_live::{
     net::{SiteLatency, speed},
     record::{Link, Run},
     report,
-    scenario::{self, ALWAYS, Scenario, Topology},
+    scenario::{self, ALWAYS, Scenario},
     stage::{SESSIONS, Stage},
+    topology::Topology,
 };
 use pacsvault_client::{Config, Mode, Settings};
 use pacsvault_testkit::{cluster::bin_dir, promises};

@@ -26,11 +26,13 @@ use tokio::runtime::Handle;
 use crate::{
     driver::{Ability, Death, Driver},
     interrupt::{Interrupt, Interrupted},
+    limits::Limits,
     measure,
     observer::ClusterObserver,
     record::{CAME_TO_ITS_END, Check, Link, Program, Run},
-    runner::{Limits, Runner, Senses},
-    scenario::{ALWAYS, Plan, Scenario, Topology},
+    runner::{Runner, Senses, Supervisor},
+    scenario::{ALWAYS, Plan, Scenario},
+    topology::Topology,
     verdict::{self, check},
 };
 
@@ -191,25 +193,22 @@ impl Course<'_> {
         self.checks.push(check);
     }
 
-    fn runner(&mut self, until_ms: u64) -> Runner<'_> {
-        let topology = self.stage.topology.clone();
-        Runner::new(&mut *self.stage.driver, &self.senses, &topology, until_ms)
-    }
-
     /// Waits for the load, carries out the plan, and waits until everybody is back and all is healed.
     fn fire(&mut self, plan: &Plan, scenario: &Scenario, minutes: f64) {
         let ready = self.peace();
         self.run.profile = self.senses.observer.layout().map(|layout| profile(&layout)).unwrap_or_default();
         let upgrades = plan.needs().contains(&Ability::Upgrade);
-        let mut runner = self.runner(end_ms(self.senses.observer.now_ms(), minutes));
+        let until_ms = end_ms(self.senses.observer.now_ms(), minutes);
+        let mut runner = Runner::new(&mut *self.stage.driver, &self.senses, &self.stage.topology, until_ms);
         let result = ready.and_then(|()| runner.run(plan));
-        let (faults, met_repair) = (runner.faults.len(), runner.met_repair);
+        let faults = runner.faults().len();
+        let met_repair = runner.met_repair;
         let upgraded = upgrades.then(|| runner.upgrade_rest());
-        let limits = runner.limits();
-        let whole = runner.whole(limits.whole);
-        let healed = runner.healed(limits.healed);
-        let (faults_done, ended) = (std::mem::take(&mut runner.faults), std::mem::take(&mut runner.ended));
-        self.ended.extend(ended);
+        let limits = self.senses.limits;
+        let whole = runner.cluster.whole(limits.whole);
+        let healed = runner.cluster.healed(limits.healed);
+        let faults_done = runner.faults().to_vec();
+        self.ended.extend(runner.cluster.take_unexpected_exits());
         let done = verdict::done(&faults_done, scenario.own);
         self.run.faults = faults_done;
         self.note("faults were injected", done.map_err(anyhow::Error::msg));
@@ -301,10 +300,9 @@ impl Course<'_> {
 
     /// What the last writes left is healed, too.
     fn settle(&mut self) {
-        let mut runner = self.runner(0);
-        let healed = runner.healed(runner.limits().healed);
-        let ended = std::mem::take(&mut runner.ended);
-        self.ended.extend(ended);
+        let mut cluster = Supervisor::new(&mut *self.stage.driver, &self.senses, 0);
+        let healed = cluster.healed(self.senses.limits.healed);
+        self.ended.extend(cluster.take_unexpected_exits());
         self.note(
             "full redundancy after the last write",
             healed.map(|()| "all data meets its durability target".to_owned()),

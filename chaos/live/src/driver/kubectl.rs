@@ -13,6 +13,7 @@
 //! - In a dry run what would change something is printed and not done.
 
 mod call;
+mod options;
 mod pods;
 mod policy;
 #[cfg(test)]
@@ -20,21 +21,20 @@ mod tests;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    path::PathBuf,
     thread,
     time::{Duration, Instant},
 };
 
 use anyhow::{Context, bail, ensure};
 use call::Principal;
+pub use options::Options;
 use pods::{Pod, PodList, pod, restarted};
 use policy::Isolation;
+pub use policy::OURS;
 
 use super::{Ability, Death, Driver};
 use crate::{net::Conditions, record::NodeInfo};
 
-/// Label, and its value, of everything that is made here.
-pub const OURS: (&str, &str) = ("app.kubernetes.io/managed-by", "pacsvault-chaos");
 /// How often a pod that is to come back is looked at.
 const POLL: Duration = Duration::from_secs(1);
 /// How often pods are looked at for restarts.
@@ -45,43 +45,6 @@ const BLIND_FOR: Duration = Duration::from_secs(60);
 const PROBED_FOR: Duration = Duration::from_secs(60);
 /// What an exec ends with whose container was killed meanwhile.
 const KILLED: &str = "exit code 137";
-
-/// Which cluster, and how.
-#[derive(Debug, Clone)]
-pub struct Options {
-    /// The program; `kubectl` from the path by default.
-    pub program: PathBuf,
-    /// Context of its configuration; the current one when absent.
-    pub context: Option<String>,
-    /// Namespace of the pods.
-    pub namespace: String,
-    /// Finds the pods of storage nodes and witnesses.
-    pub selector: String,
-    /// Container of the node in these pods; the pod's default one when absent.
-    pub container: Option<String>,
-    /// Only say what would be done.
-    pub dry_run: bool,
-    /// For each call.
-    pub call_within: Duration,
-    /// For a pod to be ready again.
-    pub ready_within: Duration,
-}
-
-impl Options {
-    /// With the time limits that suit most clusters.
-    pub fn new(namespace: impl Into<String>, selector: impl Into<String>) -> Self {
-        Self {
-            program: PathBuf::from("kubectl"),
-            context: None,
-            namespace: namespace.into(),
-            selector: selector.into(),
-            container: None,
-            dry_run: false,
-            call_within: Duration::from_secs(30),
-            ready_within: Duration::from_secs(180),
-        }
-    }
-}
 
 /// The driver.
 pub struct Kubectl {

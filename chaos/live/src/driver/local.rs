@@ -28,10 +28,10 @@ use rustix::process::{Pid, Resource, Rlimit, prlimit};
 
 use super::{Ability, Driver, Inject};
 use crate::{
+    limits::Limits,
     net::{Conditions, Host, ProxyNetwork, SiteLatency, Traffic},
     record::NodeInfo,
-    runner::Limits,
-    scenario::Topology,
+    topology::Topology,
 };
 
 /// Size of what each volume may hold; a third of it is ever used.

@@ -18,7 +18,8 @@ use pacsvault_coordinator::{GetQuery, PutHeader};
 use pacsvault_model::ids::ObjectKey;
 use tokio::task::JoinSet;
 
-use super::Runner;
+use super::supervisor::Supervisor;
+use crate::observer::ClusterObserver;
 
 /// Content that no buffer on the way holds: three stripes.
 const LARGE_BYTES: usize = 40 << 20;
@@ -37,17 +38,17 @@ pub(super) struct Crowd {
     _readers: JoinSet<()>,
 }
 
-impl Runner<'_> {
-    /// Has so many readers begin.
-    pub(super) fn gather(&mut self, count: usize) -> anyhow::Result<Crowd> {
-        let through = self.readers.iter().find(|reader| reader.mode() == Mode::ViaNode);
+impl Crowd {
+    /// Stores the test objects and starts `count` slow readers.
+    pub(super) fn start(observer: &ClusterObserver, clients: &[Client], count: usize) -> anyhow::Result<Self> {
+        let through = clients.iter().find(|reader| reader.mode() == Mode::ViaNode);
         let client =
             through.context("cannot start the slow readers: no client is configured to read through a node")?.clone();
         // One study for each crowd: nobody else's listing shows it.
         let study = format!("1.2.826.0.7.{}", rand::random::<u32>());
         let key = |name: &str| format!("main/{study}/@/{name}").parse::<ObjectKey>();
         let (large, small) = (key("large")?, key("small")?);
-        self.observer.wait(async {
+        observer.wait(async {
             for (key, size) in [(&large, LARGE_BYTES), (&small, SMALL_BYTES)] {
                 let header = PutHeader::new(key.clone(), "application/octet-stream");
                 client.put(header, &Source::Bytes(vec![7; size].into()), &|_| {}).await?;
@@ -55,33 +56,26 @@ impl Runner<'_> {
             anyhow::Ok(())
         })?;
         let reading = Arc::new(AtomicUsize::new(0));
-        let readers = self.observer.wait(async {
+        let readers = observer.wait(async {
             let readers = (0..count).map(|_| dawdle(client.clone(), large.clone(), reading.clone()));
             readers.collect::<JoinSet<()>>()
         });
-        Ok(Crowd { client, small, reading, _readers: readers })
+        Ok(Self { client, small, reading, _readers: readers })
     }
 
-    /// Waits until somebody else's small read through the same node is answered, while the others stand still.
-    pub(super) fn read_beside(&mut self) -> anyhow::Result<()> {
-        for at in 0..self.active.len() {
-            let Some(crowd) = &self.active[at].crowd else { continue };
-            let (client, small) = (crowd.client.clone(), crowd.small.clone());
-            let observer = self.observer.clone();
-            self.until(self.limits.served, "a small read through the node that serves the slow readers", || {
-                let read = async { client.get(GetQuery::whole(small.clone())).await?.bytes().await };
-                match observer.wait(async { tokio::time::timeout(TRY_FOR, read).await }) {
-                    Ok(Ok(_)) => None,
-                    Ok(Err(fault)) => Some(fault.to_string()),
-                    Err(_) => Some(format!("no response within {} s", TRY_FOR.as_secs())),
-                }
-            })?;
-        }
-        Ok(())
+    /// Waits until a small read succeeds through the node that serves the slow readers.
+    pub(super) fn wait_for_small_read(&self, cluster: &mut Supervisor<'_>) -> anyhow::Result<()> {
+        let observer = cluster.observer.clone();
+        cluster.until(cluster.limits.served, "a small read through the node that serves the slow readers", || {
+            let read = async { self.client.get(GetQuery::whole(self.small.clone())).await?.bytes().await };
+            match observer.wait(async { tokio::time::timeout(TRY_FOR, read).await }) {
+                Ok(Ok(_)) => None,
+                Ok(Err(fault)) => Some(fault.to_string()),
+                Err(_) => Some(format!("no response within {} s", TRY_FOR.as_secs())),
+            }
+        })
     }
-}
 
-impl Crowd {
     /// Readers that have got something so far.
     pub(super) fn reading(&self) -> usize {
         self.reading.load(Ordering::Relaxed)

@@ -13,216 +13,182 @@ use pacsvault_model::layout::VolumeState;
 use pacsvault_ports::peer::{Freshness, Reply, Request};
 use pacsvault_testkit::Operator;
 
-use super::{Runner, crowd::Crowd};
-use crate::{
-    net::{Conditions, Traffic},
-    record::HIDDEN,
-    scenario::plan::{Fault, merged},
+use super::{
+    active::{ActiveFault, ActiveFaults},
+    crowd::Crowd,
+    procedures::{self, ANSWER_WITHIN, SHOWN_WITHIN},
+    supervisor::Supervisor,
 };
-
-/// How long an effect may take to show.
-const SHOWN_WITHIN: Duration = Duration::from_secs(15);
-/// How long a node has to answer a question that it should not be able to answer.
-const ANSWER_WITHIN: Duration = Duration::from_millis(1_200);
+use crate::{
+    driver::Inject,
+    net::{Conditions, Traffic},
+    record::{HIDDEN, Link},
+    scenario::plan::Fault,
+    topology::Topology,
+};
 
 /// A link, from host to host.
 type Pair = (String, String);
 /// How long each link takes without a fault, at least.
 pub(super) type Ways = BTreeMap<Pair, Duration>;
 
-impl Runner<'_> {
-    /// Sees that every fault in force has its effect, and notes what was seen.
-    ///
-    /// # Errors
-    /// One has none.
-    pub(super) fn see(&mut self) -> anyhow::Result<()> {
-        for at in 0..self.active.len() {
-            let what = self.faults[self.active[at].index].what.clone();
-            let seen = self.seen(at).with_context(|| format!("fault \"{what}\" had no effect"))?;
-            let record = &mut self.faults[self.active[at].index];
-            ensure!(record.beside || seen != HIDDEN, "fault \"{what}\" had no effect: {HIDDEN}");
-            record.effect = seen;
+/// Verifies that the fault `one` has its effect, and describes what was observed. `injected` holds the settings that were
+/// written to the fault injection file of each node.
+pub(super) fn verify_effect(
+    cluster: &mut Supervisor<'_>,
+    active: &ActiveFaults,
+    one: &ActiveFault,
+    injected: &BTreeMap<String, Inject>,
+    ways: &Ways,
+) -> anyhow::Result<String> {
+    match one.fault {
+        Fault::Isolate | Fault::Deafen | Fault::Mute | Fault::Split | Fault::Sever { .. } => {
+            seen_cut(cluster, active, one)
         }
-        Ok(())
+        Fault::Slow { .. } => seen_slow(cluster, active, one, ways),
+        Fault::SlowDisk { .. } | Fault::Clock { .. } => seen_injected(cluster, &active.running(&one.nodes), injected),
+        Fault::Fill => seen_full(cluster, &one.nodes),
+        Fault::Kill | Fault::Pause => seen_still(cluster, &one.nodes),
+        // Waited for when they begin: the disk's emptiness, the node's start.
+        Fault::Wipe | Fault::Add | Fault::Upgrade => Ok(String::new()),
+        // Waited for when they are lifted: damage that is found, a volume that is given up, a node that is let go, follows again
+        // or is known by its address.
+        Fault::Rot { .. } | Fault::FailSync | Fault::Retire | Fault::Restore | Fault::Move => Ok(String::new()),
+        // The system's own doing, at once.
+        Fault::Starve | Fault::Detach => Ok(String::new()),
+        Fault::SlowReaders { .. } => seen_reading(cluster, one),
     }
+}
 
-    fn seen(&mut self, at: usize) -> anyhow::Result<String> {
-        let one = &self.active[at];
-        let nodes = one.nodes.clone();
-        match one.fault {
-            Fault::Isolate | Fault::Deafen | Fault::Mute | Fault::Split | Fault::Sever { .. } => self.seen_cut(at),
-            Fault::Slow { .. } => self.seen_slow(at),
-            Fault::SlowDisk { .. } | Fault::Clock { .. } => self.seen_injected(&nodes),
-            Fault::Fill => self.seen_full(&nodes),
-            Fault::Kill | Fault::Pause => self.seen_still(&nodes),
-            // Waited for when they begin: the disk's emptiness, the node's start.
-            Fault::Wipe | Fault::Add | Fault::Upgrade => Ok(String::new()),
-            // Waited for when they are lifted: damage that is found, a volume that is given up, a node that is let go, follows again
-            // or is known by its address.
-            Fault::Rot { .. } | Fault::FailSync | Fault::Retire | Fault::Restore | Fault::Move => Ok(String::new()),
-            // The system's own doing, at once.
-            Fault::Starve | Fault::Detach => Ok(String::new()),
-            Fault::SlowReaders { .. } => self.seen_reading(at),
-        }
+fn seen_cut(cluster: &mut Supervisor<'_>, active: &ActiveFaults, one: &ActiveFault) -> anyhow::Result<String> {
+    match (cluster.driver.traffic(), &one.since) {
+        (Some(now), Some(since)) => silent(&one.links, since, &now).map_err(anyhow::Error::msg),
+        _ => seen_alone(cluster, active, one),
     }
+}
 
-    /// Those that run now: neither down nor stopped in mid-air.
-    fn running(&self, nodes: &[String]) -> Vec<String> {
-        let down = self.down();
-        let paused = self.active.iter().filter(|one| one.fault == Fault::Pause).flat_map(|one| &one.nodes);
-        let paused: BTreeSet<&String> = paused.collect();
-        nodes.iter().filter(|name| !down.contains(*name) && !paused.contains(name)).cloned().collect()
+/// For networks that count nothing: nodes that are cut off from a majority cannot tell what is newest.
+fn seen_alone(cluster: &mut Supervisor<'_>, active: &ActiveFaults, one: &ActiveFault) -> anyhow::Result<String> {
+    let all = cluster.driver.nodes();
+    let alone = all.iter().filter(|node| one.fault == Fault::Split || one.sites.contains(&node.site));
+    let alone: Vec<String> = alone.map(|node| node.name.clone()).collect();
+    let alone = active.running(&alone);
+    for name in &alone {
+        let (observer, name) = (cluster.observer.clone(), name.clone());
+        cluster.until(SHOWN_WITHIN, &format!("node {name} to be isolated"), || {
+            let asked = observer.ask(&name, Request::Layout(Freshness::Linearizable), ANSWER_WITHIN);
+            asked.is_ok().then(|| "the node can still reach a quorum".to_owned())
+        })?;
     }
+    Ok(if alone.is_empty() { HIDDEN.to_owned() } else { format!("no quorum is reachable from {}", alone.join(", ")) })
+}
 
-    fn seen_cut(&mut self, at: usize) -> anyhow::Result<String> {
-        let one = &self.active[at];
-        match (self.driver.traffic(), &one.since) {
-            (Some(now), Some(since)) => silent(&one.links, since, &now).map_err(anyhow::Error::msg),
-            _ => self.seen_alone(at),
-        }
+fn seen_slow(
+    cluster: &mut Supervisor<'_>,
+    active: &ActiveFaults,
+    one: &ActiveFault,
+    ways: &Ways,
+) -> anyhow::Result<String> {
+    let cut = active.conditions();
+    let hosts: Vec<String> = cluster.driver.nodes().into_iter().map(|node| node.name).collect();
+    let gone: BTreeSet<String> = {
+        let running: BTreeSet<String> = active.running(&hosts).into_iter().collect();
+        hosts.into_iter().filter(|name| !running.contains(name)).collect()
+    };
+    let mut own = one.links.clone();
+    own.links.retain(|pair, _| {
+        let hidden = cut.links.get(pair).is_some_and(|link| link.cut);
+        !hidden && !gone.contains(&pair.0) && !gone.contains(&pair.1)
+    });
+    if own.links.is_empty() {
+        return Ok(HIDDEN.to_owned());
     }
-
-    /// For networks that count nothing: nodes that are cut off from a majority cannot tell what is newest.
-    fn seen_alone(&mut self, at: usize) -> anyhow::Result<String> {
-        let one = &self.active[at];
-        let all = self.driver.nodes();
-        let alone = all.iter().filter(|node| one.fault == Fault::Split || one.sites.contains(&node.site));
-        let alone: Vec<String> = alone.map(|node| node.name.clone()).collect();
-        let alone = self.running(&alone);
-        for name in &alone {
-            let (observer, name) = (self.observer.clone(), name.clone());
-            self.until(SHOWN_WITHIN, &format!("node {name} to be isolated"), || {
-                let asked = observer.ask(&name, Request::Layout(Freshness::Linearizable), ANSWER_WITHIN);
-                asked.is_ok().then(|| "the node can still reach a quorum".to_owned())
-            })?;
-        }
-        Ok(if alone.is_empty() {
-            HIDDEN.to_owned()
-        } else {
-            format!("no quorum is reachable from {}", alone.join(", "))
-        })
-    }
-
-    fn seen_slow(&mut self, at: usize) -> anyhow::Result<String> {
-        let cut = merged(self.active.iter().map(|one| one.links.clone()));
-        let hosts: Vec<String> = self.driver.nodes().into_iter().map(|node| node.name).collect();
-        let gone: BTreeSet<String> = {
-            let running: BTreeSet<String> = self.running(&hosts).into_iter().collect();
-            hosts.into_iter().filter(|name| !running.contains(name)).collect()
-        };
-        let mut own = self.active[at].links.clone();
-        own.links.retain(|pair, _| {
-            let hidden = cut.links.get(pair).is_some_and(|link| link.cut);
-            !hidden && !gone.contains(&pair.0) && !gone.contains(&pair.1)
-        });
-        if own.links.is_empty() {
-            return Ok(HIDDEN.to_owned());
-        }
-        let since = self.active[at]
-            .since
-            .clone()
+    let since = one.since.clone().context("cannot verify the added latency: this network has no traffic counters")?;
+    let began = Instant::now();
+    loop {
+        let now = cluster
+            .driver
+            .traffic()
             .context("cannot verify the added latency: this network has no traffic counters")?;
+        match late(&own, ways, &since, &now) {
+            Ok(seen) => return Ok(seen),
+            Err(why) if began.elapsed() > SHOWN_WITHIN => bail!(why),
+            Err(_) => cluster.rest(Duration::from_millis(100))?,
+        }
+    }
+}
+
+/// The node's own word that a setting of its fault port is in force.
+fn seen_injected(
+    cluster: &mut Supervisor<'_>,
+    running: &[String],
+    injected: &BTreeMap<String, Inject>,
+) -> anyhow::Result<String> {
+    for name in running {
+        let wanted = injected.get(name).copied().unwrap_or_default();
         let began = Instant::now();
-        loop {
-            let now = self
-                .driver
-                .traffic()
-                .context("cannot verify the added latency: this network has no traffic counters")?;
-            match late(&own, &self.ways, &since, &now) {
-                Ok(seen) => return Ok(seen),
-                Err(why) if began.elapsed() > SHOWN_WITHIN => bail!(why),
-                Err(_) => self.rest(Duration::from_millis(100))?,
-            }
+        while !cluster.driver.injected(name, &wanted)? {
+            ensure!(began.elapsed() < SHOWN_WITHIN, "node {name} did not log that it applied {wanted:?}");
+            cluster.rest(Duration::from_millis(50))?;
         }
     }
+    Ok(if running.is_empty() { HIDDEN.to_owned() } else { format!("confirmed in the log of {}", running.join(", ")) })
+}
 
-    /// The node's own word that a setting of its fault port is in force.
-    fn seen_injected(&mut self, nodes: &[String]) -> anyhow::Result<String> {
-        let running = self.running(nodes);
-        for name in &running {
-            let wanted = self.injected.get(name).copied().unwrap_or_default();
-            let began = Instant::now();
-            while !self.driver.injected(name, &wanted)? {
-                ensure!(began.elapsed() < SHOWN_WITHIN, "node {name} did not log that it applied {wanted:?}");
-                self.rest(Duration::from_millis(50))?;
-            }
+/// At least some readers have got something and stand still: a node may turn others away.
+fn seen_reading(cluster: &mut Supervisor<'_>, one: &ActiveFault) -> anyhow::Result<String> {
+    let began = Instant::now();
+    loop {
+        let reading = one.crowd.as_ref().map_or(0, Crowd::reading);
+        if reading > 0 {
+            return Ok(format!("{reading} readers started"));
         }
-        Ok(if running.is_empty() {
-            HIDDEN.to_owned()
-        } else {
-            format!("confirmed in the log of {}", running.join(", "))
-        })
+        ensure!(began.elapsed() < SHOWN_WITHIN, "no reader received any data");
+        cluster.rest(Duration::from_millis(50))?;
     }
+}
 
-    /// At least some readers have got something and stand still: a node may turn others away.
-    fn seen_reading(&mut self, at: usize) -> anyhow::Result<String> {
-        let began = Instant::now();
-        loop {
-            let reading = self.active[at].crowd.as_ref().map_or(0, Crowd::reading);
-            if reading > 0 {
-                return Ok(format!("{reading} readers started"));
-            }
-            ensure!(began.elapsed() < SHOWN_WITHIN, "no reader received any data");
-            self.rest(Duration::from_millis(50))?;
-        }
+fn seen_full(cluster: &mut Supervisor<'_>, nodes: &[String]) -> anyhow::Result<String> {
+    let mut told = Vec::new();
+    for name in nodes {
+        procedures::wait_for_volumes(cluster, name, "report that its disk is full", |state| state != VolumeState::Up)?;
+        told.push(name.as_str());
     }
+    Ok(format!("{} reported a full disk", told.join(", ")))
+}
 
-    fn seen_full(&mut self, nodes: &[String]) -> anyhow::Result<String> {
-        let mut told = Vec::new();
-        for name in nodes {
-            self.volumes(name, "report that its disk is full", |state| state != VolumeState::Up)?;
-            told.push(name.as_str());
-        }
-        Ok(format!("{} reported a full disk", told.join(", ")))
+fn seen_still(cluster: &mut Supervisor<'_>, nodes: &[String]) -> anyhow::Result<String> {
+    for name in nodes {
+        let (observer, name) = (cluster.observer.clone(), name.clone());
+        cluster.until(SHOWN_WITHIN, &format!("node {name} to stop responding"), || {
+            let asked = observer.ask(&name, Request::Status, Duration::from_millis(200));
+            asked.is_ok().then(|| "the node still responds".to_owned())
+        })?;
     }
+    Ok(if nodes.is_empty() { HIDDEN.to_owned() } else { format!("no response from {}", nodes.join(", ")) })
+}
 
-    /// Waits until a volume of a node is, by its own word, in such a state; all of them are looked at.
-    pub(super) fn volumes(
-        &mut self,
-        node: &str,
-        what: &str,
-        wanted: impl Fn(VolumeState) -> bool,
-    ) -> anyhow::Result<()> {
-        let observer = self.observer.clone();
-        self.until(SHOWN_WITHIN, &format!("node {node} to {what}"), || {
-            match observer.ask(node, Request::Status, ANSWER_WITHIN) {
-                Ok(Reply::Status(status))
-                    if !status.volumes.is_empty() && status.volumes.iter().all(|one| wanted(one.state)) =>
-                {
-                    None
-                }
-                Ok(Reply::Status(status)) => {
-                    let told = status.volumes.iter().map(|volume| format!("{:?} {}", volume.state, volume.reason));
-                    Some(told.collect::<Vec<_>>().join(", "))
-                }
-                Ok(_) => Some("the node sent an unexpected response".to_owned()),
-                Err(error) => Some(error.to_string()),
-            }
-        })
+/// What damage was found since nodes were started after their files were harmed.
+pub(super) fn verify_damage_found(cluster: &Supervisor<'_>, nodes: &[String]) -> anyhow::Result<String> {
+    let mut found = BTreeMap::new();
+    for name in nodes {
+        let Reply::Status(status) = cluster.observer.ask(name, Request::Status, ANSWER_WITHIN)? else {
+            bail!("node {name} sent an unexpected response to a status request");
+        };
+        found.insert(name.clone(), status.volumes.iter().map(|volume| volume.scrub.damaged).sum());
     }
+    damage(&found).map_err(|why| anyhow!(why))
+}
 
-    fn seen_still(&mut self, nodes: &[String]) -> anyhow::Result<String> {
-        for name in nodes {
-            let (observer, name) = (self.observer.clone(), name.clone());
-            self.until(SHOWN_WITHIN, &format!("node {name} to stop responding"), || {
-                let asked = observer.ask(&name, Request::Status, Duration::from_millis(200));
-                asked.is_ok().then(|| "the node still responds".to_owned())
-            })?;
-        }
-        Ok(if nodes.is_empty() { HIDDEN.to_owned() } else { format!("no response from {}", nodes.join(", ")) })
-    }
-
-    /// What damage was found since nodes were started after their files were harmed.
-    pub(super) fn seen_damage(&mut self, nodes: &[String]) -> anyhow::Result<String> {
-        let mut found = BTreeMap::new();
-        for name in nodes {
-            let Reply::Status(status) = self.observer.ask(name, Request::Status, ANSWER_WITHIN)? else {
-                bail!("node {name} sent an unexpected response to a status request");
-            };
-            found.insert(name.clone(), status.volumes.iter().map(|volume| volume.scrub.damaged).sum());
-        }
-        damage(&found).map_err(|why| anyhow!(why))
-    }
+/// Latency between hosts, from that between their sites.
+pub(super) fn ways(topology: &Topology, links: &[Link]) -> Ways {
+    let pairs = links.iter().flat_map(|link| {
+        let way = Duration::from_secs_f64(link.latency_ms.max(0.0) / 1_000.0);
+        let to = topology.hosts(&link.to);
+        let from = topology.hosts(&link.from).into_iter();
+        from.flat_map(move |from| to.clone().into_iter().map(move |to| ((from.clone(), to), way)))
+    });
+    pairs.collect()
 }
 
 /// Nothing has come over the links that are cut, and they were used before.

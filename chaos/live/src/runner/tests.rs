@@ -13,11 +13,15 @@ use std::{
 use futures::{FutureExt, future::BoxFuture};
 use pacsvault_judge::{Answer, Call};
 use pacsvault_ports::peer::{Class, ErrorCode, Freshness, Peer, Reply, Request, RequestError, Target};
+use pacsvault_testkit::history::Recorder;
 
-use super::{waits::HEALED_FOR, *};
+use super::{supervisor::HEALED_FOR, *};
 use crate::{
-    net::Carried,
-    observer::Look,
+    driver::Ability,
+    interrupt::Interrupt,
+    limits::Limits,
+    net::{Carried, Conditions, Traffic},
+    observer::{ClusterObserver, Look},
     record::{HIDDEN, NodeInfo},
 };
 
@@ -208,7 +212,7 @@ impl Scene {
         let topology = self.driver.topology.clone();
         let mut runner = Runner::new(&mut self.driver, &self.senses, &topology, u64::MAX);
         let result = runner.run(&Plan { steps: vec![step] });
-        let faults = std::mem::take(&mut runner.faults);
+        let faults = runner.faults().to_vec();
         (world(&self.driver.world).told.clone(), result, faults)
     }
 }

@@ -9,7 +9,7 @@ use pacsvault_chaos_live::{
         local::{Local, Options, Timings},
     },
     net::{Conditions, SiteLatency},
-    scenario::Topology,
+    topology::Topology,
 };
 use pacsvault_client::{Client, Mode, Source};
 use pacsvault_coordinator::{GetQuery, PutHeader};

@@ -13,7 +13,7 @@ use std::{
 
 use anyhow::{Context, anyhow, bail};
 
-use super::Options;
+use super::options::Options;
 
 /// How often a running call is looked at.
 const POLL: Duration = Duration::from_millis(10);

@@ -9,8 +9,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use anyhow::bail;
 use serde_json::{Value, json};
 
-use super::{OURS, pods::Pod};
+use super::pods::Pod;
 use crate::net::{Conditions, LinkState};
+
+/// Label, and its value, of everything that is made here.
+pub const OURS: (&str, &str) = ("app.kubernetes.io/managed-by", "pacsvault-chaos");
 
 /// One policy.
 pub(super) struct Isolation {
