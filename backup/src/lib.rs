@@ -10,17 +10,21 @@
 //! Modules: `location`, `store` and `remote` (where the files of a repository lie), `backend` (the same as the archiver sees it),
 //! [`repository`] (opening one, and its snapshots), [`snapshot`] (reading one), [`contents`] (its tables of contents),
 //! [`facts`] (what the catalog knew), [`run`], `walk` and `source` (making a snapshot), [`restore`] and [`verify`] (files out, with their
-//! digests checked), [`retention`] (which snapshots may go), [`recover`] (a snapshot back into a cluster).
+//! digests checked), [`retention`] (which snapshots may go), [`recover`] (a snapshot back into a cluster),
+//! [`restore_test`] (restoring sample studies), [`job`] (reporting results to the cluster), [`entry`] (the snapshot list).
 
 mod backend;
 pub mod contents;
+pub mod entry;
 mod error;
 pub mod facts;
+pub mod job;
 mod location;
 pub mod recover;
 mod remote;
 pub mod repository;
 pub mod restore;
+pub mod restore_test;
 pub mod retention;
 pub mod run;
 pub mod snapshot;

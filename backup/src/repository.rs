@@ -6,17 +6,16 @@
 use std::{sync::Arc, time::Duration};
 
 use jiff::{Span, Timestamp};
-use pacsvault_model::ids::WallMillis;
 use rustic_core::{
     ConfigOptions, Credentials, FileType, KeyOptions, OpenStatus, PruneOptions, RepositoryBackends, RepositoryOptions,
-    RusticResult, TreeId,
+    RusticResult,
     repofile::{SnapshotFile, SnapshotId},
 };
-use serde::{Deserialize, Serialize};
 
 use crate::{
     Error, Location, Snapshot,
     backend::{Backend, Use},
+    entry::{About, Entry},
     facts::millis,
     remote::Remote,
     retention::{AHEAD_MAX_MILLIS, State, states},
@@ -37,50 +36,6 @@ pub struct Repository {
     key: Credentials,
 }
 
-/// A snapshot as it is listed.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Entry {
-    /// 64 hexadecimal digits.
-    pub id: String,
-    /// When it says that it was begun. Whoever writes a snapshot chooses that.
-    pub time: WallMillis,
-    /// When its file was written, by the clock of what stores it.
-    pub stored: WallMillis,
-    /// What it says of itself. Nothing, if another program made it or if it cannot be read.
-    pub about: Option<About>,
-    /// Its root, if it can be read.
-    pub tree: Option<TreeId>,
-}
-
-/// What a snapshot of ours says of itself, as JSON in its `description`.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct About {
-    /// 1.
-    pub format: u32,
-    /// Whose it is.
-    pub cluster: String,
-    /// The tenant that was asked for. Without one it has all that its maker could read.
-    #[serde(rename = "tenant_filter")]
-    pub only: Option<String>,
-    /// The tenants in it.
-    pub tenants: Vec<String>,
-    /// When it was finished.
-    pub finished_millis: u64,
-    /// Everything that the vault listed is in it.
-    pub complete: bool,
-    /// Whether the cluster counted changes of studies then. It does from version 4 of its commands on.
-    #[serde(rename = "change_tracking")]
-    pub counts_changes: bool,
-    /// Studies in it.
-    pub studies: u64,
-    /// Versions in it, of studies and buckets.
-    pub objects: u64,
-    /// Their bytes.
-    pub size_bytes: u64,
-    /// By how much the repository grew.
-    pub added_bytes: u64,
-}
-
 /// What [`Repository::forget`] did with the space.
 #[derive(Debug, Clone, Copy)]
 pub struct Pruned {
@@ -88,13 +43,6 @@ pub struct Pruned {
     pub freed_bytes: u64,
     /// Not needed any more, and given back by a later call when the grace is over.
     pub waiting_bytes: u64,
-}
-
-impl Entry {
-    /// As restic shows it.
-    pub fn short_id(&self) -> &str {
-        self.id.get(..8).unwrap_or(&self.id)
-    }
 }
 
 impl Repository {

@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use jiff::{Timestamp, tz::TimeZone};
 use pacsvault_model::ids::{Span, WallMillis};
 
-use crate::repository::{About, Entry};
+use crate::entry::{About, Entry};
 
 /// Good snapshots of a series that stay whatever their age.
 pub const LAST_KEPT: usize = 3;

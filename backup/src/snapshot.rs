@@ -16,7 +16,7 @@ use rustic_core::{
     repofile::{BlobType, Node},
 };
 
-use crate::{Error, facts, repository::Entry};
+use crate::{Error, entry::Entry, facts};
 
 /// Folders that stay in memory: the ways to the files that are read at one time.
 const FOLDERS_KEPT: usize = 64;

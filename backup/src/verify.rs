@@ -13,9 +13,10 @@ use rustic_core::{CheckOptions, ReadSubsetOption, TreeId};
 use crate::{
     Error, Repository, Snapshot, Watch,
     backend::Use,
+    entry::Entry,
     error::words,
     facts,
-    repository::{Entry, named, newest},
+    repository::{named, newest},
     restore::on_damage,
 };
 

@@ -51,9 +51,9 @@ pub use self::{
     patient::{Merge, Patient},
     pki::Pki,
     repair::{Profile, Repair, Scrub, ScrubCommand},
-    requests::{Drain, Get, Put, Restore, Target, Undrain},
+    requests::{Drain, Get, Restore, Target, Undrain},
     study::{Correct, Sample, Study},
-    values::{Range, SiteNodes},
+    values::SiteNodes,
 };
 
 /// Store medical images in a pacsvault cluster, and operate the cluster

@@ -8,9 +8,8 @@ use pacsvault_ports::{
     trail::current_request,
 };
 use pacsvault_security::Error::Untrusted;
+use pacsvault_view::text::path_text;
 use serde_json::{Value, json};
-
-use super::output::shown;
 
 /// The exit code of a command that did not succeed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -55,7 +54,7 @@ impl Failure {
 
     /// Creates a failure for an I/O error on a local file. `operation` is a verb, such as `read`.
     pub fn file(operation: &str, path: &std::path::Path, error: &std::io::Error) -> Self {
-        Self::failed(ErrorCode::FileError, format!("cannot {operation} {}: {error}", shown(path)))
+        Self::failed(ErrorCode::FileError, format!("cannot {operation} {}: {error}", path_text(path)))
     }
 
     /// Returns the object that is printed when `--json` is given.

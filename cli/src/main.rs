@@ -5,127 +5,30 @@
 //! code is 0 for success, 1 for failure, 2 for invalid usage and 3 for an unknown outcome. Every command that connects
 //! to a cluster warns if its certificate expires soon.
 
-mod admin;
 mod args;
-mod backup;
-mod bench;
-mod bundle;
-mod correct;
-mod dev;
-mod dispatch;
-mod drain;
-mod explain;
+mod commands;
+mod context;
 mod failure;
-mod find;
-mod found;
-mod gather;
-mod get;
-mod govern;
-mod health;
-mod inspect;
-mod keys;
-mod media;
-mod names;
-mod offline;
 mod output;
-mod places;
-mod plan;
-mod probe;
-mod put;
-mod receipt;
-mod repair;
-mod scrub;
-mod secrets;
-mod status;
-mod studies;
+mod resolve;
 mod synthetic;
-mod verify;
-mod webhook;
-mod what_if;
+mod token_cache;
 
 use std::{ffi::OsString, process::ExitCode};
 
-use args::{Cli, Command, Common, Data, Global, Protection, Tools, backup::Backup, media::Media};
 use clap::error::ContextKind;
-use failure::Failure;
-use output::{Out, remark};
-use pacsvault_client::{Client, Config, Settings};
-use pacsvault_ports::{
-    peer::{ErrorCode, Warning},
-    trail::{RequestId, name_process},
+use pacsvault_ports::peer::ErrorCode;
+use pacsvault_runtime::allocator::{Allocator, keep_freed_memory};
+
+use crate::{
+    args::{Cli, Command, Common, Data, Protection, Tools, backup::Backup, media::Media},
+    context::Context,
+    failure::Failure,
+    output::{Out, remark},
 };
-use pacsvault_runtime::{
-    allocator::{Allocator, keep_freed_memory},
-    wall_now,
-};
-use pacsvault_security::expiry;
-use serde_json::json;
 
 #[global_allocator]
 static ALLOCATOR: Allocator = Allocator;
-
-/// The global options and the output format, which every handler receives.
-pub struct Context {
-    global: Global,
-    /// The destination of results.
-    pub out: Out,
-}
-
-impl Context {
-    /// Returns the connection settings from flags, the environment, a file, or else a running development cluster.
-    fn settings(&self) -> Result<Settings, Failure> {
-        let global = &self.global;
-        let flags = Settings {
-            endpoints: (!global.endpoints.is_empty()).then(|| global.endpoints.clone()),
-            ca: global.ca.clone(),
-            cert: global.cert.clone(),
-            key: global.key_file.clone(),
-            keyring: global.keyring.clone(),
-            site: global.site.clone(),
-            tenant: global.tenant.clone(),
-            via_node: global.via_node.then_some(true),
-            ..Settings::default()
-        };
-        dev::apply_fallback(flags.load(global.config.as_deref())?, global.config.as_deref())
-    }
-
-    /// Connects to the cluster and warns about expiring certificates, because some users never run `status`.
-    fn connect(&self) -> Result<Client, Failure> {
-        let client = self.connect_quietly()?;
-        for Warning { code, message, action } in expiry::warnings(&client.credentials(), wall_now()) {
-            remark(if self.out.json {
-                json!({"warning": {"code": code, "message": message, "action": action}}).to_string()
-            } else {
-                format!("warning[{code}]: {message}: {action}")
-            });
-        }
-        Ok(client)
-    }
-
-    /// Connects for reading the present or a past state, and warns if data from that time may have been purged.
-    async fn connect_as_of(&self, when: args::AsOf) -> Result<Client, Failure> {
-        let client = self.connect()?;
-        let Some(time) = when.as_of else { return Ok(client) };
-        let past = client.as_of(time).await?;
-        // If this request is denied, the command's own request reports the error.
-        if let Ok(overview) = client.overview().await
-            && wall_now().0.saturating_sub(time.0) / 1_000 > overview.trash_retention_s
-        {
-            let window = output::span_text(overview.trash_retention_s);
-            remark(format!("note: deleted data is kept for {window}; data that has been purged since is not shown"));
-        }
-        Ok(past)
-    }
-
-    /// Connects without certificate warnings, for commands that print all warnings themselves.
-    fn connect_quietly(&self) -> Result<Client, Failure> {
-        let client = Client::connect(Config::try_from(self.settings()?)?)?;
-        // All calls of one command share a request ID in the logs of the nodes.
-        name_process(RequestId::new(client.env().random()));
-        govern::login::resume(&client, self.global.purpose.clone().unwrap_or_default())?;
-        Ok(client)
-    }
-}
 
 fn main() -> ExitCode {
     keep_freed_memory();
@@ -146,7 +49,7 @@ fn main() -> ExitCode {
             return report(context.out, &failure);
         }
     };
-    let result = runtime.block_on(dispatch::run(&context, command));
+    let result = runtime.block_on(commands::run(&context, command));
     // A thread that is blocked on a file or on standard input must not keep the process alive.
     runtime.shutdown_background();
     match result {

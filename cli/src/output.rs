@@ -1,20 +1,24 @@
-//! Results on standard output: JSON lines or tables.
+//! Prints results to standard output, as text or as JSON lines.
 //!
-//! **Invariants.** Whoever reads the results, or does not, work that was begun is done to its end, and the exit code tells
-//! how it went. Only what lists for long or for ever ends, quietly, when nobody reads any more. No control character of a
-//! file's name or of the catalog reaches a terminal: all words pass [`harmless`]. Names that are no text are shown with their
-//! bytes escaped; they never end the command.
+//! Both formats are derived from one result: [`Out::either`] prints a single result, [`Listing`] prints typed rows, and
+//! [`show`] prints JSON rows, whose fields are also the columns of the table.
+//!
+//! **Invariants.** A command that has started a change completes it even if its output is not read, and the exit code
+//! reports the outcome. Only a command that merely lists exits when its pipe is closed. All text passes through
+//! [`harmless`], so no control character from a file name or from the catalog reaches a terminal.
 
 use std::{
     fmt::Write as _,
     io::{ErrorKind, IsTerminal, Write},
-    path::Path,
     sync::atomic::{AtomicBool, Ordering},
 };
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
-pub use pacsvault_view::text::{counted, failures, size_text, span_text, time_text};
-use serde_json::Value;
+use serde_json::{Value, json};
+
+use crate::failure::Failure;
+
+pub use pacsvault_view::text::{counted, failures, path_text, size_text, span_text, time_text};
 
 /// Where results go.
 #[derive(Debug, Clone, Copy)]
@@ -83,6 +87,44 @@ impl Out {
     }
 }
 
+/// One record of a listing, which provides both of its output formats.
+pub trait Row {
+    /// Returns the JSON line.
+    fn json(&self) -> Value;
+
+    /// Returns the cells of the table row.
+    fn cells(&self) -> Vec<String>;
+}
+
+/// Prints rows as JSON lines as soon as they arrive, or collects them for a table.
+pub struct Listing {
+    out: Out,
+    rows: Vec<Vec<String>>,
+    is_empty: bool,
+}
+
+impl Listing {
+    pub fn new(out: Out) -> Self {
+        Self { out, rows: Vec::new(), is_empty: true }
+    }
+
+    pub fn push(&mut self, row: &impl Row) {
+        self.is_empty = false;
+        if self.out.json { self.out.value(&row.json()) } else { self.rows.push(row.cells()) }
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.is_empty
+    }
+
+    /// Prints the table, unless the rows were printed as JSON.
+    pub fn finish(self, headers: &[&str]) {
+        if !self.out.json {
+            self.out.say(table(headers, &self.rows));
+        }
+    }
+}
+
 /// One line on standard error, for people: notes, warnings, failures.
 pub fn remark(text: impl AsRef<str>) {
     // When nobody reads these either, there is nobody to tell.
@@ -108,20 +150,6 @@ fn turns_text(c: char) -> bool {
     matches!(c, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
-/// A path as text in one line, for words and for JSON. Line breaks, tabs and bytes that are no text are written as `\xE9`; the rest is
-/// left to [`harmless`].
-pub fn shown(path: &Path) -> String {
-    let mut text = String::new();
-    for chunk in path.as_os_str().as_encoded_bytes().utf8_chunks() {
-        text.push_str(&chunk.valid().replace('\n', "\\x0A").replace('\t', "\\x09"));
-        for byte in chunk.invalid() {
-            // Writing to a string does not fail.
-            let _ = write!(text, "\\x{byte:02X}");
-        }
-    }
-    text
-}
-
 /// Columns as wide as their widest cell; numbers should be given right-aligned by the caller.
 pub fn table(headers: &[&str], rows: &[Vec<String>]) -> String {
     let mut widths: Vec<usize> = headers.iter().map(|header| header.chars().count()).collect();
@@ -142,6 +170,44 @@ pub fn table(headers: &[&str], rows: &[Vec<String>]) -> String {
     lines.join("\n")
 }
 
+/// Prints objects as JSON, or these fields of them as a table.
+pub fn show(out: Out, fields: &[&str], rows: impl IntoIterator<Item = Value>) {
+    fn cell(value: &Value) -> String {
+        match value {
+            Value::Null | Value::Bool(false) => String::new(),
+            Value::Bool(true) => "yes".to_owned(),
+            Value::String(text) => text.replace(['\n', '\t'], " "),
+            Value::Array(all) => all.iter().map(cell).collect::<Vec<_>>().join(", "),
+            other => other.to_string(),
+        }
+    }
+    if out.json {
+        return rows.into_iter().for_each(|row| out.value(&row));
+    }
+    let rows: Vec<Vec<String>> =
+        rows.into_iter().map(|row| fields.iter().map(|field| cell(&row[field])).collect()).collect();
+    let headers: Vec<String> = fields.iter().map(|field| field.to_uppercase().replace('_', " ")).collect();
+    if rows.is_empty() {
+        remark("No entries found.")
+    } else {
+        out.say(table(&Vec::from_iter(headers.iter().map(String::as_str)), &rows))
+    }
+}
+
+/// Ends a command that has only shown what it would do.
+pub fn dry_run(out: Out) -> Result<(), Failure> {
+    out.either(&json!({"done": false}), || {
+        "\nDry run: no changes were made. Run the command again with --yes to apply them.".to_owned()
+    });
+    Ok(())
+}
+
+/// Ends a command that has made its change.
+pub fn done(out: Out, words: impl ToString) -> Result<(), Failure> {
+    out.either(&json!({"done": true}), || words.to_string());
+    Ok(())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -153,16 +219,6 @@ mod tests {
         let json = harmless(&serde_json::json!({ "name": name }).to_string());
         let back: Value = serde_json::from_str(&json).expect("still JSON");
         assert_eq!(back["name"], name);
-    }
-
-    #[test]
-    fn names_that_are_no_text_are_shown_byte_by_byte() {
-        use std::{ffi::OsStr, os::unix::ffi::OsStrExt};
-        let path = |bytes: &'static [u8]| shown(Path::new(OsStr::from_bytes(bytes)));
-        assert_eq!(path(b"dir/M\xfcller.pdf"), "dir/M\\xFCller.pdf");
-        assert_eq!(path("dir/M\u{fc}ller.pdf".as_bytes()), "dir/M\u{fc}ller.pdf");
-        assert_ne!(path(b"\xe9"), path(b"\xe8"));
-        assert_eq!(path(b"a\nerror: b"), "a\\x0Aerror: b", "a name is never two lines");
     }
 
     #[test]

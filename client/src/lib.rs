@@ -49,6 +49,7 @@ mod connection;
 mod content;
 pub mod correction;
 pub mod governance;
+pub mod listing;
 pub mod read;
 pub mod receipt;
 pub mod report;

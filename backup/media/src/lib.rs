@@ -1,6 +1,7 @@
 //! Offline media: DICOM file-sets (`SPEC: PS3.10 §8`) in BagIt bags (RFC 8493). See `docs/reference/media-format.md`.
 //!
 //! [`Writer`] makes a medium. [`Medium`] reads one, and takes it for hostile. Neither asks a cluster; both block.
+//! [`export`] and [`import`] copy data between a cluster and media, and [`register`] maintains the media inventory.
 //!
 //! ```no_run
 //! # use std::path::Path;
@@ -18,10 +19,13 @@
 mod bag;
 mod contents;
 mod error;
+pub mod export;
 mod folder;
 mod guide;
+pub mod import;
 mod medium;
 pub mod register;
+pub mod verify;
 mod writer;
 
 pub use bag::{FILES_MAX, Label};

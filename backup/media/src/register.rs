@@ -3,7 +3,16 @@
 //! **Invariants.** The detail of a report begins with the medium's fingerprint. Each later report repeats the one that was registered, never
 //! the one that was found: so a medium that was rewritten as a whole does not become the true one by being verified.
 
-use pacsvault_model::{catalog::govern::report::Kind, ids::Digest, wire::v1};
+use std::time::Instant;
+
+use pacsvault_client::Client;
+use pacsvault_model::{
+    catalog::govern::report::Kind,
+    ids::{Digest, WallMillis},
+    wire::v1,
+};
+use pacsvault_ports::peer::RequestError;
+use pacsvault_runtime::wall_now;
 
 use crate::{
     bag::TAG_MANIFEST,
@@ -13,6 +22,8 @@ use crate::{
 
 /// Before the fingerprint.
 const MARK: &str = "sha256:";
+
+const DAY_MILLIS: u64 = 86_400_000;
 
 /// The media among the records of an overview, each with its last report.
 pub fn media(records: &[v1::JobReportRecord]) -> impl Iterator<Item = (&v1::JobReportRecord, &v1::JobReport)> {
@@ -81,4 +92,28 @@ pub fn retired(name: &str) -> v1::JobReport {
 
 fn named(name: &str) -> v1::JobReport {
     v1::JobReport { kind: Kind::Medium.as_str().to_owned(), name: name.to_owned(), ..v1::JobReport::default() }
+}
+
+/// Records that `medium` passed a complete verification that started at `began`, and returns when the next one is due.
+///
+/// Without `due_days`, the interval of the `known` record is kept, or else it is one year. Zero disables the due date.
+///
+/// # Errors
+/// Fails if the cluster is unavailable, or if the caller lacks the operator or backup role.
+pub async fn record_verification(
+    client: &Client,
+    medium: &Medium,
+    due_days: Option<u16>,
+    known: Option<&v1::JobReportRecord>,
+    began: Instant,
+) -> Result<Option<WallMillis>, RequestError> {
+    let before = known.map_or(365 * DAY_MILLIS, |known| known.due_millis.saturating_sub(known.good_millis));
+    let interval = due_days.map_or(before, |days| u64::from(days) * DAY_MILLIS);
+    let due_millis = if interval == 0 { 0 } else { wall_now().0.saturating_add(interval) };
+    let took_ms = u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
+    client.submit_report(v1::JobReport { took_ms, ..good(medium, due_millis) }).await?;
+    // The catalog bounds what a backup's certificate says.
+    let records = client.overview().await?.reports;
+    let due_millis = find(&records, &medium.label().name).map_or(0, |(record, _)| record.due_millis);
+    Ok((due_millis > 0).then_some(WallMillis(due_millis)))
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use pacsvault_backup::{
     Location,
-    repository::{About, Entry},
+    entry::{About, Entry},
     retention::{LAST_KEPT, Rules, State, plan},
 };
 use pacsvault_model::ids::{Span, WallMillis};

@@ -4,11 +4,12 @@ use std::path::PathBuf;
 
 use clap::{ArgGroup, Args, Subcommand};
 use pacsvault_model::ids::{BucketName, ProfileName, Uid, WallMillis};
+use pacsvault_transfer::{download::Range, upload};
 
 use super::{
-    AsOf, Get, Put, Restore,
+    AsOf, Get, Restore,
     help::examples,
-    values::{Range, parse_object, parse_past, parse_range},
+    values::{parse_object, parse_past, parse_range},
 };
 
 pub(super) const DEFAULT_MEDIA_TYPE: &str = "application/octet-stream";
@@ -126,7 +127,7 @@ pub struct ObjectPut {
     write: WriteOptions,
 }
 
-impl From<ObjectPut> for Put {
+impl From<ObjectPut> for upload::Options {
     fn from(ObjectPut { paths, bucket, study, name, media_type, write }: ObjectPut) -> Self {
         let WriteOptions { profile, strict, receipts, concurrency } = write;
         Self { paths, study, bucket, name, media_type, profile, strict, receipts, jobs: concurrency.jobs }

@@ -4,24 +4,10 @@
 
 use std::path::PathBuf;
 
-use pacsvault_model::ids::{BucketName, ProfileName, Uid, WallMillis};
+use pacsvault_model::ids::{Uid, WallMillis};
+use pacsvault_transfer::download::Range;
 
-use super::{AsOf, Range};
-
-/// Files to store. Without `study` and `bucket`, only DICOM files are accepted.
-#[derive(Debug)]
-pub struct Put {
-    pub paths: Vec<PathBuf>,
-    /// The study that files other than DICOM instances are attached to.
-    pub study: Option<Uid>,
-    pub bucket: Option<BucketName>,
-    pub name: Option<String>,
-    pub media_type: String,
-    pub profile: Option<ProfileName>,
-    pub strict: bool,
-    pub receipts: Option<PathBuf>,
-    pub jobs: u16,
-}
+use super::AsOf;
 
 /// Data to retrieve: either `object`, or a study or series.
 #[derive(Debug)]

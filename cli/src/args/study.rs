@@ -4,9 +4,10 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 use pacsvault_model::ids::{ProfileName, Uid, WallMillis};
+use pacsvault_transfer::upload;
 
 use super::{
-    AsOf, Get, Put, Restore,
+    AsOf, Get, Restore,
     help::examples,
     object::{DEFAULT_MEDIA_TYPE, Jobs, WriteOptions},
     values::{parse_past, parse_study, parse_study_name},
@@ -153,7 +154,7 @@ pub struct StudyPut {
     write: WriteOptions,
 }
 
-impl From<StudyPut> for Put {
+impl From<StudyPut> for upload::Options {
     fn from(StudyPut { paths, write }: StudyPut) -> Self {
         Self {
             paths,

@@ -13,17 +13,10 @@ use pacsvault_model::{
     },
 };
 use pacsvault_security::Role;
+use pacsvault_transfer::download::Range;
 
 /// The allowed range of polling intervals and timeouts.
 const SPAN_RANGE: RangeInclusive<Duration> = Duration::from_millis(100)..=Duration::from_secs(24 * 3600);
-
-/// An inclusive range of bytes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Range {
-    pub first: u64,
-    /// `None` selects everything up to the end of the object.
-    pub last: Option<u64>,
-}
 
 /// The number of nodes in a site, written as `SITE=COUNT`.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -1,5 +1,7 @@
 //! Numbers, states and names as people read them: with units, short, and always in the same way.
 
+use std::{fmt::Write as _, path::Path};
+
 use pacsvault_model::{
     health::{Cause, Tier},
     ids::{Date, VolumeId, WallMillis},
@@ -130,6 +132,20 @@ pub fn volume_name(layout: &Layout, volume: VolumeId) -> String {
     }
 }
 
+/// Formats a path on one line, for text and JSON output. Line breaks, tabs and bytes that are not valid UTF-8 are written
+/// as `\xE9`. Other control characters are kept, so the caller must escape them before printing to a terminal.
+pub fn path_text(path: &Path) -> String {
+    let mut text = String::new();
+    for chunk in path.as_os_str().as_encoded_bytes().utf8_chunks() {
+        text.push_str(&chunk.valid().replace('\n', "\\x0A").replace('\t', "\\x09"));
+        for byte in chunk.invalid() {
+            // Writing to a string does not fail.
+            let _ = write!(text, "\\x{byte:02X}");
+        }
+    }
+    text
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -142,5 +158,15 @@ mod tests {
         assert_eq!(size_text(u64::MAX), "16383.9 PiB");
         assert_eq!((span_text(59), span_text(90)), ("59 s".to_owned(), "1.5 min".to_owned()));
         assert_eq!((span_text(7_200), span_text(14 * 86_400)), ("2.0 h".to_owned(), "14.0 d".to_owned()));
+    }
+
+    #[test]
+    fn names_that_are_no_text_are_shown_byte_by_byte() {
+        use std::{ffi::OsStr, os::unix::ffi::OsStrExt};
+        let path = |bytes: &'static [u8]| path_text(Path::new(OsStr::from_bytes(bytes)));
+        assert_eq!(path(b"dir/M\xfcller.pdf"), "dir/M\\xFCller.pdf");
+        assert_eq!(path("dir/M\u{fc}ller.pdf".as_bytes()), "dir/M\u{fc}ller.pdf");
+        assert_ne!(path(b"\xe9"), path(b"\xe8"));
+        assert_eq!(path(b"a\nerror: b"), "a\\x0Aerror: b", "a name is never two lines");
     }
 }

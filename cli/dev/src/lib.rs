@@ -1,0 +1,23 @@
+//! A three-site cluster with a gateway on one machine, for evaluation and development.
+//!
+//! The cluster consists of ordinary `pacsvault-node` and `pacsvault-gateway` processes with generated configuration
+//! files, so it behaves like a production cluster. The [`supervisor`] runs in the foreground, and other processes
+//! control it with the functions in [`operations`]. The supervisor sets up the cluster by running the current
+//! executable, which must therefore be the `pacsvault` command.
+
+mod command;
+mod control;
+mod directory;
+mod error;
+pub mod info;
+pub mod operations;
+mod processes;
+mod readiness;
+pub mod selection;
+mod signals;
+pub mod supervisor;
+mod topology;
+
+pub use error::{Error, PortOrigin};
+pub use signals::TerminationSignals;
+pub use topology::{GATEWAY, NODES, site_of};

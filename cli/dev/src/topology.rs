@@ -1,0 +1,160 @@
+//! The fixed shape of the development cluster: its processes, their ports and their configuration files.
+
+use std::{io::ErrorKind, net::TcpListener};
+
+use crate::{Error, PortOrigin};
+
+/// The registered DICOM port. The other ports follow it.
+pub const DEFAULT_BASE_PORT: u16 = 11112;
+/// The nodes, each named after its site. The first one initializes the cluster.
+pub const NODES: [&str; 6] = ["a1", "a2", "b1", "b2", "c1", "c2"];
+/// The name of the gateway process.
+pub const GATEWAY: &str = "gateway";
+pub const AE_TITLE: &str = "PACSVAULT";
+/// Number of Raft voters that the cluster chooses among six nodes.
+pub const VOTER_COUNT: usize = 5;
+
+const PORT_COUNT: u16 = 16;
+const FIRST_NODE_OFFSET: u16 = 10;
+const FIRST_CONSOLE_OFFSET: u16 = 4;
+
+/// Returns the site of a node, or `None` for the gateway.
+pub fn site_of(process: &str) -> Option<&str> {
+    NODES.contains(&process).then(|| &process[..1])
+}
+
+/// Returns the processes that `target` names: the nodes of a site, one node, or the gateway.
+pub fn resolve_target(target: &str) -> Result<Vec<&'static str>, Error> {
+    let matches = |process: &&str| *process == target || site_of(process) == Some(target);
+    let processes: Vec<&str> = NODES.into_iter().chain([GATEWAY]).filter(matches).collect();
+    if processes.is_empty() {
+        return Err(Error::UnknownTarget(target.to_owned()));
+    }
+    Ok(processes)
+}
+
+/// The cluster's range of ports on 127.0.0.1.
+#[derive(Debug, Clone, Copy)]
+pub struct Ports {
+    pub base: u16,
+}
+
+impl Ports {
+    pub fn dicom(self) -> String {
+        self.address(0)
+    }
+
+    pub fn web(self) -> String {
+        self.address(1)
+    }
+
+    pub fn s3(self) -> String {
+        self.address(2)
+    }
+
+    /// Returns the address at which a process serves health checks and metrics. A node also serves its console there.
+    pub fn operations(self, process: &str) -> String {
+        self.address(node_index(process).map_or(3, |index| FIRST_CONSOLE_OFFSET + index))
+    }
+
+    /// Returns the gRPC address of a node, or `None` for the gateway.
+    pub fn grpc(self, process: &str) -> Option<String> {
+        node_index(process).map(|index| self.address(FIRST_NODE_OFFSET + index))
+    }
+
+    /// Fails if another process listens on one of the ports.
+    pub fn check_available(self, origin: PortOrigin) -> Result<(), Error> {
+        for offset in 0..PORT_COUNT {
+            let address = self.address(offset);
+            let Err(error) = TcpListener::bind(&address) else { continue };
+            if error.kind() != ErrorKind::AddrInUse {
+                return Err(Error::Listen { address, source: error, origin });
+            }
+            let last = self.base.saturating_add(PORT_COUNT - 1);
+            return Err(Error::PortInUse { address, first: self.base, last, origin });
+        }
+        Ok(())
+    }
+
+    fn address(self, offset: u16) -> String {
+        format!("127.0.0.1:{}", self.base.saturating_add(offset))
+    }
+
+    fn endpoints(self) -> Vec<String> {
+        NODES.into_iter().filter_map(|node| self.grpc(node)).collect()
+    }
+}
+
+fn node_index(process: &str) -> Option<u16> {
+    (0..).zip(NODES).find(|(_, node)| *node == process).map(|(index, _)| index)
+}
+
+/// Returns the configuration file of a node, which is stored in `nodes/NAME/`.
+pub fn node_config(node: &str, ports: Ports) -> String {
+    let site = site_of(node).unwrap_or_default();
+    let listen = ports.grpc(node).unwrap_or_default();
+    let operations = ports.operations(node);
+    let endpoints = ports.endpoints();
+    format!(
+        r#"name = "{node}"
+site = "{site}"
+data_dir = "data"
+listen = "{listen}"
+ops_listen = "{operations}"
+join = {endpoints:?}
+
+[tls]
+ca = "../../pki/ca.pem"
+cert = "../../pki/node-{node}.pem"
+key = "../../pki/node-{node}.key"
+
+[[volumes]]
+path = "volume"
+capacity = "4GiB"
+
+# These delays are shorter than the defaults so that you can watch a repair without waiting for minutes.
+[healing]
+down_after = "10s"
+repair_after = "15s"
+"#
+    )
+}
+
+/// Returns the configuration file of the gateway, which is stored in the data directory.
+pub fn gateway_config(ports: Ports) -> String {
+    let operations = ports.operations(GATEWAY);
+    let connection = client_config("gateway-dev", ports);
+    let dicom = ports.dicom();
+    let web = ports.web();
+    let s3 = ports.s3();
+    format!(
+        r#"ops_listen = "{operations}"
+
+[cluster]
+{connection}
+[dicom]
+listen = "{dicom}"
+ae_title = "{AE_TITLE}"
+# Any calling AE title may store, query and retrieve. Do not use this setting in production.
+default_allow = ["store", "query", "retrieve"]
+
+[web]
+listen = "{web}"
+
+[s3]
+listen = "{s3}"
+"#
+    )
+}
+
+/// Returns the connection settings of a client that uses the certificate `pki/IDENTITY.pem`.
+pub fn client_config(identity: &str, ports: Ports) -> String {
+    let endpoints = ports.endpoints();
+    format!(
+        r#"endpoints = {endpoints:?}
+ca = "pki/ca.pem"
+cert = "pki/{identity}.pem"
+key = "pki/{identity}.key"
+"#
+    )
+}

@@ -1,0 +1,277 @@
+//! The `audit` commands, and the audit records of a study for the commands that show them.
+//!
+//! **Invariants.** An export gets its file name only after it has been verified. A saved checkpoint is replaced only by
+//! a checkpoint that is consistent with it.
+
+use std::{
+    collections::BTreeSet,
+    fs::{self, File},
+    io::{self, BufRead, BufReader, BufWriter, Write},
+    path::{Path, PathBuf},
+};
+
+use pacsvault_client::{
+    Client,
+    audit::{Verifier, parse_record, verification_error},
+};
+use pacsvault_files::{Draft, Taken};
+use pacsvault_model::{
+    audit::Record,
+    ids::{Extent, Uid},
+    policy::{ALL, Need},
+    wire::v1::{self, ReadAuditLogRequest},
+};
+use pacsvault_ports::peer::ErrorCode;
+use pacsvault_runtime::wall_now;
+use pacsvault_security::checkpoint::Checkpoint;
+use pacsvault_syslog::{self as syslog, Event, Forwarder};
+use serde_json::{Value, json};
+
+use crate::{
+    args::audit::{Audit, Forward, Show},
+    context::Context,
+    failure::Failure,
+    output::{counted, path_text, remark, show, time_text},
+};
+
+/// Rows of one table: a long log is printed in several.
+const TABLE_ROWS: usize = 5_000;
+
+/// Asks for all records, if the caller audits all tenants and has named none; else for those of the tenant.
+async fn all_audited(context: &Context, client: &Client) -> Result<ReadAuditLogRequest, Failure> {
+    let grants = client.call(v1::CheckAccessRequest::default()).await?.grants;
+    let audits_all = grants
+        .iter()
+        .any(|grant| grant.tenant == ALL && grant.roles.iter().any(|role| Need::AUDIT.roles.contains(&role.as_str())));
+    let extent =
+        if audits_all && context.global.tenant.is_none() { String::new() } else { client.config().tenant.to_string() };
+    Ok(ReadAuditLogRequest { scope: extent, ..ReadAuditLogRequest::default() })
+}
+
+/// Passes the lines of all pages to `each`; answers the checkpoint.
+async fn walk(
+    context: &Context,
+    client: &Client,
+    mut asked: ReadAuditLogRequest,
+    mut each: impl FnMut(v1::AuditLine) -> Result<(), Failure>,
+) -> Result<String, Failure> {
+    let bar = context.out.count_bar(0).with_finish(indicatif::ProgressFinish::AndClear);
+    loop {
+        let page = client.audit_page(&mut asked).await?;
+        bar.suspend(|| page.lines.into_iter().try_for_each(&mut each))?;
+        if page.next == page.size {
+            return Ok(page.checkpoint);
+        }
+        bar.set_length(page.size);
+        bar.set_position(page.next);
+    }
+}
+
+pub async fn run(context: &Context, command: Audit) -> Result<(), Failure> {
+    match command {
+        Audit::Show(args) => show_records(context, args).await,
+        Audit::Verify { checkpoint: Some(path), first: false, .. } if !path.exists() => {
+            let text = format!("cannot verify the audit log: checkpoint file {} does not exist", path_text(&path));
+            Err(Failure::failed(ErrorCode::FileError, text).hint(
+                "if this is the first verification, add --create-checkpoint; otherwise investigate why the file is \
+                 missing",
+            ))
+        }
+        Audit::Verify { file, checkpoint, partial, .. } => verify(context, file, checkpoint, partial).await,
+        Audit::Export { out, study, from } => export(context, out, study, from).await,
+        Audit::Forward(args) => forward(context, args).await,
+    }
+}
+
+/// A record with who it was in the end, and why.
+fn value(record: &Record, reason: &str) -> Value {
+    let mut value = json!(record);
+    let who = if record.behind.is_empty() { record.by.clone() } else { format!("{} via {}", record.behind, record.by) };
+    value["actor"] =
+        if record.asked_by.is_empty() { who } else { format!("{}, approved by {who}", record.asked_by) }.into();
+    value["reason"] = if reason.is_empty() { &record.purpose } else { reason }.into();
+    value
+}
+
+async fn show_records(context: &Context, args: Show) -> Result<(), Failure> {
+    let client = context.connect()?;
+    let since_millis = wall_now().0.saturating_sub(u64::try_from(args.since.as_millis()).unwrap_or(u64::MAX));
+    let asked = ReadAuditLogRequest { since_millis, include_phi: true, ..all_audited(context, &client).await? };
+    let (fields, mut rows) =
+        (["number", "time", "actor", "action", "denied", "resource", "reason", "detail"], Vec::new());
+    let is_meant = |who: &String| {
+        args.by.as_ref().is_none_or(|by| who == by || who.split_once('/').is_some_and(|(_, name)| name == by))
+    };
+    let mut actions = BTreeSet::new();
+    let note = |line: v1::AuditLine| {
+        let it = parse_record(&line.line)?;
+        actions.insert(it.action.clone());
+        let is_wanted = [&it.by, &it.behind, &it.asked_by].into_iter().any(is_meant)
+            && args.action.as_ref().is_none_or(|action| *action == it.action)
+            && (it.refused || !args.refused);
+        if is_wanted {
+            if rows.len() == TABLE_ROWS {
+                show(context.out, &fields, rows.drain(..));
+            }
+            rows.push(value(&it, &line.reason));
+        }
+        Ok(())
+    };
+    walk(context, &client, asked, note).await?;
+    show(context.out, &fields, rows);
+    if args.action.is_some_and(|action| !actions.contains(&action)) {
+        remark(format!(
+            "note: no record has this action; the actions in this period are: {}",
+            Vec::from_iter(actions).join(", ")
+        ));
+    }
+    Ok(())
+}
+
+/// All records about a study.
+pub async fn history(context: &Context, client: &Client, extent: String) -> Result<Vec<Value>, Failure> {
+    let mut all = Vec::new();
+    let note = |line: v1::AuditLine| {
+        all.push(value(&parse_record(&line.line)?, &line.reason));
+        Ok(())
+    };
+    walk(
+        context,
+        client,
+        ReadAuditLogRequest { scope: extent, include_phi: true, ..ReadAuditLogRequest::default() },
+        note,
+    )
+    .await?;
+    Ok(all)
+}
+
+fn read(path: &Path) -> Result<String, Failure> {
+    fs::read_to_string(path).map_err(|error| Failure::file("read", path, &error))
+}
+
+fn ca_pem(context: &Context) -> Result<String, Failure> {
+    read(&context.settings()?.ca.ok_or_else(|| {
+        Failure::usage("cannot verify the audit log without the cluster's CA certificate; specify it with --ca FILE")
+    })?)
+}
+
+fn tell(context: &Context, signed: &Checkpoint, omitted: u64, earlier: Option<u64>) {
+    let (records, time) = (signed.size - omitted, time_text(signed.time_millis));
+    let value = json!({"records": records, "omitted": omitted, "root": signed.root, "signed_at": time, "previous_checkpoint_size": earlier});
+    context.out.either(&value, || {
+        let continues = earlier
+            .map(|size| format!("\nThe log is consistent with the previous checkpoint ({size} records)."))
+            .unwrap_or_default();
+        format!(
+            "Verified {} out of {} against the checkpoint signed at {time}.{continues}\nMerkle root: {}",
+            counted(records, "record"),
+            signed.size,
+            signed.root
+        )
+    });
+}
+
+async fn verify(
+    context: &Context,
+    file: Option<PathBuf>,
+    kept: Option<PathBuf>,
+    mut partial: bool,
+) -> Result<(), Failure> {
+    let ca_pem = ca_pem(context)?;
+    let earlier = kept.as_deref().filter(|path| path.exists()).map(read).transpose()?;
+    let earlier = earlier.map(|line| Checkpoint::verify(&line, &ca_pem)).transpose()?;
+    let size = earlier.as_ref().map(|earlier| earlier.size);
+    let (mut verifier, mut last) = (Verifier::since(earlier), None);
+    if let Some(path) = &file {
+        let unreadable = |error| Failure::file("read", path, &error);
+        for line in BufReader::new(File::open(path).map_err(unreadable)?).lines() {
+            last.replace(line.map_err(unreadable)?).map_or(Ok(()), |line| verifier.push_line(&line))?;
+        }
+    } else {
+        let client = context.connect()?;
+        let all = ReadAuditLogRequest { proof: true, ..all_audited(context, &client).await? };
+        partial |= !all.scope.is_empty();
+        // In two parts, so that no hash stands for records on both sides of the earlier checkpoint.
+        for (from, size) in [(0, size.or(Some(0))), (size.unwrap_or(0), None)] {
+            last = Some(
+                walk(context, &client, ReadAuditLogRequest { from, size, ..all.clone() }, |it| {
+                    Ok(verifier.push_line(&it.line)?)
+                })
+                .await?,
+            );
+        }
+    }
+    let last = last.unwrap_or_default();
+    let signed = verifier.finish(&last, &ca_pem)?;
+    if verifier.omitted > 0 && !partial {
+        let failure = Failure::from(verification_error(format!("{} records are omitted", verifier.omitted)));
+        return Err(failure.hint("if this is an export of a single study or tenant, add --partial"));
+    }
+    if let (Some(path), None) = (kept, file) {
+        let written = pacsvault_files::write(&path, format!("{last}\n").as_bytes(), 0o644, Taken::Replace);
+        written.map_err(|error| Failure::file("write", &path, &error))?;
+    }
+    tell(context, &signed, verifier.omitted, size);
+    Ok(())
+}
+
+async fn export(context: &Context, out: Option<PathBuf>, study: Option<Uid>, first: u64) -> Result<(), Failure> {
+    let client = context.connect()?;
+    let mut asked = ReadAuditLogRequest { proof: true, first, ..all_audited(context, &client).await? };
+    if let Some(study) = study {
+        asked.scope = Extent::of_study(&client.config().tenant, study).to_string();
+    }
+    let path = out.as_deref().unwrap_or(Path::new("standard output"));
+    let unwritable = |error: io::Error| Failure::file("write", path, &error);
+    let mut draft = out.as_ref().map(|path| Draft::beside(path, 0o600)).transpose().map_err(unwritable)?;
+    let (mut stdout, mut verifier) = (io::stdout(), Verifier::default());
+    let mut file = BufWriter::new(draft.as_mut().map_or(&mut stdout as &mut dyn Write, |draft| draft));
+    let write = |it: v1::AuditLine| {
+        verifier.push_line(&it.line)?;
+        writeln!(file, "{}", it.line).map_err(unwritable)
+    };
+    let last = walk(context, &client, asked, write).await?;
+    let signed = verifier.finish(&last, &ca_pem(context)?)?;
+    writeln!(file, "{last}").and_then(|()| file.flush()).map_err(unwritable)?;
+    drop(file);
+    if let Some(draft) = draft {
+        draft.publish(path, Taken::Keep).map_err(|refused| unwritable(refused.into()))?;
+        tell(context, &signed, verifier.omitted, None);
+    }
+    Ok(())
+}
+
+async fn forward(context: &Context, args: Forward) -> Result<(), Failure> {
+    let client = context.connect()?;
+    let records = ReadAuditLogRequest { include_phi: true, ..all_audited(context, &client).await? };
+    let server = args.to;
+    let options = syslog::Options { server: server.clone(), server_ca: args.server_ca, records };
+    let forwarder = Forwarder::new(&client, options)?;
+    let print_event = |event: Event| {
+        remark(match event {
+            Event::Connected(from) => format!("Forwarding audit records to {server}, starting at record {from}."),
+            Event::Retrying(error) => format!("warning: cannot forward audit records to {server}: {error}; retrying"),
+            Event::Comparing(from) => format!("Checking for missing audit records, starting at record {from}."),
+        });
+    };
+    if let Some(cursor_file) = &args.cursor {
+        let Err(error) = forwarder.run(cursor_file, args.replay, &print_event).await;
+        return Err(error.into());
+    }
+    let count = forwarder.resend_missing(&args.missing_in, &print_event).await?;
+    context.out.either(&json!({"missing": count}), || {
+        format!("Sent {} that the syslog server was missing.", counted(count, "record"))
+    });
+    Ok(())
+}
+
+impl From<syslog::Error> for Failure {
+    fn from(error: syslog::Error) -> Self {
+        match error {
+            syslog::Error::Request(error) => error.into(),
+            syslog::Error::File { .. } => Self::failed(ErrorCode::FileError, error.to_string()),
+            syslog::Error::Tls(_) => Self::usage(format!("{error}; check --server and --server-ca")),
+            syslog::Error::Send { .. } => Self::failed(ErrorCode::SystemError, error.to_string()),
+        }
+    }
+}

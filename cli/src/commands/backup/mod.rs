@@ -1,0 +1,46 @@
+//! The `backup` commands.
+
+mod job;
+mod recover;
+mod repository;
+mod run;
+mod snapshots;
+mod status;
+mod test;
+
+use pacsvault_backup::Repository;
+use serde_json::json;
+
+use crate::{
+    args::backup::{Backup, Repo},
+    context::Context,
+    failure::Failure,
+    output::Out,
+};
+
+/// Runs one of them.
+pub async fn run(context: &Context, command: Backup) -> Result<(), Failure> {
+    match command {
+        Backup::Init(repo) => init(context.out, &repo),
+        Backup::Run(args) => run::run(context, args).await,
+        Backup::List(repo) => snapshots::list(context.out, &repo),
+        Backup::Verify(args) => snapshots::verify(context, args).await,
+        Backup::Test(args) => test::run(context, args).await,
+        Backup::Restore(args) => snapshots::restore(context, args).await,
+        Backup::Recover(args) => recover::run(context, args).await,
+        Backup::Forget(args) => snapshots::forget(context.out, &args),
+        Backup::Reports(command) => status::run(context, command).await,
+    }
+}
+
+fn init(out: Out, repo: &Repo) -> Result<(), Failure> {
+    let location = repo.location()?;
+    Repository::init(&location, &repo.password()?)?;
+    out.either(&json!({"repository": location.to_string()}), || {
+        format!(
+            "Created a backup repository at {location}.\nKeep a copy of the password off site. The backup cannot be \
+             read without it.\nTo create the first snapshot, run `pacsvault backup run`."
+        )
+    });
+    Ok(())
+}

@@ -1,0 +1,18 @@
+//! The `cluster` commands.
+
+mod discovery;
+mod eviction_webhook;
+mod membership;
+mod plan;
+mod what_if;
+
+use crate::{args::Cluster, context::Context, failure::Failure};
+
+pub async fn run(context: &Context, command: Cluster) -> Result<(), Failure> {
+    match command {
+        Cluster::Membership(command) => membership::run(context, command).await,
+        Cluster::Plan(args) => plan::run(context, args).await,
+        Cluster::WhatIf(args) => what_if::run(context, args).await,
+        Cluster::EvictionWebhook(args) => eviction_webhook::run(context, args).await,
+    }
+}

@@ -1,0 +1,19 @@
+//! The `completion` command, which prints a shell completion script.
+
+use std::io::Write;
+
+use clap::CommandFactory;
+use clap_complete::Shell;
+use pacsvault_ports::peer::ErrorCode;
+
+use crate::{args::Cli, failure::Failure};
+
+/// A completion script.
+pub fn run(shell: Shell) -> Result<(), Failure> {
+    let mut script = Vec::new();
+    clap_complete::generate(shell, &mut Cli::command(), "pacsvault", &mut script);
+    let mut stdout = std::io::stdout().lock();
+    stdout.write_all(&script).and_then(|()| stdout.flush()).map_err(|error| {
+        Failure::failed(ErrorCode::FileError, format!("cannot write the completion script to standard output: {error}"))
+    })
+}

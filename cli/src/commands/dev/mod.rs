@@ -1,0 +1,216 @@
+//! The `dev` commands, which run and control a development cluster.
+
+mod summary;
+
+use std::path::{Path, PathBuf};
+
+use pacsvault_client::Settings;
+use pacsvault_dev::{
+    Error, GATEWAY, NODES, PortOrigin, TerminationSignals,
+    info::ClusterInfo,
+    operations::{self, Started},
+    selection::{configured_or_default, is_selected},
+    site_of,
+    supervisor::{self, Event},
+};
+use pacsvault_ports::peer::ErrorCode;
+use serde_json::json;
+
+use crate::{
+    args::dev::{Dev, DevCommand},
+    context::Context,
+    failure::Failure,
+    output::{path_text, remark, span_text},
+};
+
+/// Starts a cluster, or runs a subcommand against a running one.
+pub async fn run(context: &Context, args: Dev) -> Result<(), Failure> {
+    let Some(command) = args.command else {
+        if args.data_dir.as_ref().is_some_and(|path| path.to_str().is_none()) {
+            return Err(Failure::usage("the path of the data directory must be valid UTF-8"));
+        }
+        let on_event = |event: Event| print_event(context, event);
+        return Ok(supervisor::run(args.data_dir.as_deref(), args.base_port, &on_event).await?);
+    };
+    if args.base_port.is_some() {
+        return Err(Failure::usage("--base-port cannot be combined with a subcommand")
+            .hint("select a running cluster with --data-dir"));
+    }
+    let data_dir = select_cluster(context, args.data_dir)?;
+    match command {
+        DevCommand::Info => {
+            let info = operations::info(&data_dir).await?;
+            print_info(context, &info, |summary| format!("{summary}\n\n{}", summary::process_table(&info)));
+        }
+        DevCommand::Stop { target, wipe } => {
+            let was_running = operations::is_running(&data_dir, &target).await?;
+            let info = stop(&data_dir, &target, wipe).await?;
+            let description = describe_target(&target);
+            let text = if wipe {
+                format!(
+                    "Stopped {description} and deleted its data. To replace it, wait 10 seconds and then run:\n  \
+                     pacsvault node remove {target} --lost --yes --wait\n  pacsvault dev start {target}"
+                )
+            } else if was_running {
+                format!("Stopped {description}. Run `pacsvault dev start {target}` to start it again.")
+            } else {
+                format!("Nothing was stopped, because {description} is not running.")
+            };
+            print_result(context, &info, &text);
+        }
+        DevCommand::Start { target } => start(context, &data_dir, &target).await?,
+        DevCommand::Restart { target, down_for } => {
+            let mut signals = TerminationSignals::install()?;
+            stop(&data_dir, &target, false).await?;
+            remark(format!("Stopped {} for {}.", describe_target(&target), span_text(down_for.as_secs().max(1))));
+            // A signal only ends the outage early, so that the target is not left stopped by accident.
+            let _ = tokio::time::timeout(down_for, signals.received()).await;
+            start(context, &data_dir, &target).await?;
+        }
+        DevCommand::Shutdown => {
+            operations::shut_down(&data_dir).await?;
+            context.out.either(&json!({"done": true}), || "The development cluster has stopped.".to_owned());
+        }
+    }
+    Ok(())
+}
+
+/// Returns the data directory of the cluster that a subcommand controls: the one given with `--data-dir`, else the
+/// development cluster that other commands are configured to use, else the default one.
+fn select_cluster(context: &Context, data_dir: Option<PathBuf>) -> Result<PathBuf, Failure> {
+    if let Some(data_dir) = data_dir {
+        return Ok(data_dir);
+    }
+    let settings = Settings::default().load(context.global.config.as_deref())?;
+    configured_or_default(&settings).ok_or_else(|| {
+        Failure::failed(ErrorCode::DevClusterUnavailable, "no development cluster is running, or it is still starting")
+            .hint("start one with `pacsvault dev`, or select one with --data-dir")
+    })
+}
+
+/// Prints `info` as JSON, or as the text that `frame` builds around its summary.
+fn print_info(context: &Context, info: &ClusterInfo, frame: impl FnOnce(String) -> String) {
+    let needs_export = !is_selected(info);
+    let examples = summary::examples(info, needs_export).into_iter();
+    let mut value = json!(info);
+    value["examples"] =
+        examples.map(|(description, command)| json!({"description": description, "command": command})).collect();
+    context.out.either(&value, || frame(summary::summary(info, needs_export)));
+}
+
+/// Prints the result of a subcommand. `text` suggests further commands, which must not reach another cluster by accident.
+fn print_result(context: &Context, info: &ClusterInfo, text: &str) {
+    if !context.out.json && !is_selected(info) {
+        remark(format!(
+            "warning: other pacsvault commands in this shell do not use the development cluster in {}. Select it \
+             before you run them:\n{}\n",
+            path_text(&info.data_dir),
+            summary::selection_commands(info)
+        ));
+    }
+    context.out.either(&json!(info), || text.to_owned());
+}
+
+fn describe_target(target: &str) -> String {
+    match site_of(target) {
+        Some(_) => format!("node {target}"),
+        None if target == GATEWAY => "the gateway".to_owned(),
+        None => format!("site {target}"),
+    }
+}
+
+async fn stop(data_dir: &Path, target: &str, wipe: bool) -> Result<ClusterInfo, Failure> {
+    let info = operations::stop(data_dir, target, wipe).await?;
+    if info.running_count(&NODES) <= NODES.len() / 2 {
+        remark(
+            "warning: at least half of the nodes are stopped. Reads and writes may fail until you start some again.",
+        );
+    }
+    Ok(info)
+}
+
+async fn start(context: &Context, data_dir: &Path, target: &str) -> Result<(), Failure> {
+    let Started { info, was_running } = operations::start(data_dir, target).await?;
+    let description = describe_target(target);
+    let text = if was_running {
+        format!("Nothing was started, because {description} is already running.")
+    } else {
+        format!("Started {description}. Run `pacsvault status --watch` to see the state of the cluster.")
+    };
+    print_result(context, &info, &text);
+    Ok(())
+}
+
+fn print_event(context: &Context, event: Event) {
+    match event {
+        Event::Starting => remark("Starting a development cluster with three sites..."),
+        Event::Ready(info, startup) => print_info(context, info, |summary| {
+            format!(
+                "The cluster is ready after {:.1} s. It runs on one machine, so do not store real patient data in \
+                 it.\n\n{summary}\n\nPress Ctrl-C to stop the cluster.",
+                startup.as_secs_f64()
+            )
+        }),
+        Event::NodesUnavailable => remark("warning: some nodes are not available. Run `pacsvault status` for details."),
+        Event::Exited(report) => remark(format!("warning: {report}")),
+        Event::Killed(names) => remark(format!("Killed {}.", names.join(" and "))),
+        Event::Started(name) => remark(format!("Started {name}.")),
+        Event::Stopping => remark("Stopping the development cluster..."),
+    }
+}
+
+fn port_hint(origin: PortOrigin) -> &'static str {
+    match origin {
+        PortOrigin::NewCluster => {
+            "stop the process that uses the port, or choose other ports, for example with --base-port 21000"
+        }
+        PortOrigin::SecondCluster => {
+            "a development cluster is already running; see `pacsvault dev info`, or start another one with --base-port"
+        }
+        PortOrigin::ExistingCluster => {
+            "stop the process that uses the port; an existing cluster cannot move to other ports"
+        }
+    }
+}
+
+impl From<Error> for Failure {
+    fn from(error: Error) -> Self {
+        let message = error.to_string();
+        let unavailable = Self::failed(ErrorCode::DevClusterUnavailable, &message);
+        match error {
+            Error::Config(error) => error.into(),
+            Error::Connect(error) => error.into(),
+            Error::File { .. } => Self::failed(ErrorCode::FileError, message),
+            Error::AccessKeyFile { .. } => {
+                Self::failed(ErrorCode::FileError, message).hint("delete the file to create a new secret")
+            }
+            Error::NotRunning(data_dir) => unavailable.hint(format!(
+                "run `pacsvault dev --data-dir {}`, and wait until it reports that it is ready",
+                path_text(&data_dir)
+            )),
+            Error::AlreadyRunning(data_dir) => unavailable
+                .hint(format!("stop it with Ctrl-C or `pacsvault dev shutdown --data-dir {}`", path_text(&data_dir))),
+            Error::DirectoryNotEmpty(_) => unavailable.hint("specify a new or empty directory with --data-dir"),
+            Error::BasePortChanged { .. } => {
+                Self::usage(message).hint("omit --base-port, or create a cluster in another directory")
+            }
+            Error::PortInUse { origin, .. } => Self::failed(ErrorCode::PortInUse, message).hint(port_hint(origin)),
+            Error::Listen { origin, .. } => unavailable.hint(port_hint(origin)),
+            Error::BinaryNotFound { .. } => {
+                unavailable.hint("install pacsvault, pacsvault-node and pacsvault-gateway in the same directory")
+            }
+            Error::UnknownTarget(_) => Self::usage(message).hint(format!(
+                "specify a site (a, b or c), a node ({}), or {GATEWAY}; to stop everything, run `pacsvault dev \
+                 shutdown`",
+                NODES.join(", ")
+            )),
+            Error::WipeRequiresNode(target) => {
+                Self::usage(format!("cannot wipe {target}: --wipe applies to a single node, such as a1"))
+            }
+            Error::StillMember(name) => unavailable.hint(format!(
+                "run `pacsvault node remove {name} --lost --yes --wait` against the development cluster first"
+            )),
+            Error::Unavailable(_) => unavailable,
+        }
+    }
+}

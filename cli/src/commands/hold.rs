@@ -1,0 +1,57 @@
+//! The `hold` commands, which manage legal holds.
+
+use pacsvault_model::{
+    catalog::{Command, govern::Govern},
+    wire::v1,
+};
+use serde_json::{Value, json};
+
+use super::shared::{destructive::destroy, retention_status::reached};
+use crate::{
+    args::retention::Hold,
+    context::Context,
+    failure::Failure,
+    output::{done, dry_run, show, time_text},
+};
+
+pub const HOLD_FIELDS: [&str; 4] = ["name", "scope", "placed_by", "placed_at"];
+
+pub fn hold_value(hold: &v1::HoldRecord) -> Value {
+    json!({"name": hold.name, "scope": hold.scope, "placed_by": hold.placed_by, "placed_at": time_text(hold.since_millis)})
+}
+
+pub async fn run(context: &Context, command: Hold) -> Result<(), Failure> {
+    let (client, out) = (context.connect()?, context.out);
+    match command {
+        Hold::List => show(out, &HOLD_FIELDS, client.overview().await?.holds.iter().map(hold_value)),
+        Hold::Place { name, reach, reason, dry_run } => {
+            let tenant = reach.all.then(|| client.config().tenant.to_string());
+            for extent in reached(&client, reach).await?.into_iter().map(|one| one.scope).chain(tenant) {
+                if !dry_run {
+                    let reason = reason.clone().unwrap_or_default();
+                    client.call(v1::PlaceHoldRequest { scope: extent.clone(), name: name.clone(), reason }).await?;
+                }
+                let verb = if dry_run { "Would place" } else { "Placed" };
+                out.either(&json!({"name": name, "scope": extent, "done": !dry_run}), || {
+                    format!("{verb} legal hold {name} on {extent}")
+                });
+            }
+        }
+        Hold::Release { name, yes } => {
+            let mut holds = client.overview().await?.holds;
+            holds.retain(|hold| hold.name == name);
+            if holds.is_empty() {
+                return Err(Failure::usage(format!("cannot release legal hold {name}: it does not exist"))
+                    .hint("run `pacsvault hold list` to list legal holds"));
+            }
+            show(out, &HOLD_FIELDS, holds.iter().map(hold_value));
+            if !yes {
+                return dry_run(out);
+            }
+            let release = |hold: v1::HoldRecord| Some(Govern::Release(hold.scope.parse().ok()?, hold.name).into());
+            destroy(context, &client, &holds.into_iter().filter_map(release).collect::<Vec<Command>>()).await?;
+            return done(out, format!("\nReleased legal hold {name}."));
+        }
+    }
+    Ok(())
+}

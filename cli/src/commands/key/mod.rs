@@ -1,0 +1,280 @@
+//! The `key` commands, which manage encryption keys. Only `status`, `rewrap` and `retire` contact the cluster.
+//!
+//! **Invariants.** A key file is written atomically, and `recovery.key` never replaces an existing file. Only `export`
+//! prints secrets.
+
+mod bundle;
+
+use std::{
+    fs,
+    path::{Path, PathBuf},
+};
+
+use pacsvault_files::Taken;
+use pacsvault_keys::{Guarded, Keyring, Provider, file::ROOT_KEY, shares};
+use pacsvault_model::ids::WallMillis;
+use pacsvault_ports::peer::ErrorCode;
+use pacsvault_runtime::wall_now;
+use pacsvault_security::credentials::Trust;
+use serde_json::json;
+
+use super::shared::keyring::{load, root_in, root_key};
+use crate::{
+    args::{Key, Provider as Guard},
+    context::Context,
+    failure::Failure,
+    output::{counted, is_incomplete, path_text, remark, table, time_text},
+};
+
+/// What must be done after the keyring was changed.
+const HAND_OUT: &str = "Distribute the updated keyring.toml to all nodes and gateways. They reload it automatically.";
+
+/// Runs one of them.
+pub async fn run(context: &Context, command: Key) -> Result<(), Failure> {
+    let path = || {
+        context.settings()?.keyring().ok_or_else(|| {
+            let text = "no keyring is configured; specify one with --keyring FILE, for example pki/keyring.toml";
+            Failure::usage(text)
+                .hint("create a keyring with `pacsvault pki init`, or recover a lost one with `pacsvault key import`")
+        })
+    };
+    match command {
+        Key::Status => status(context, &path()?).await,
+        Key::Rewrap => rewrap(context).await,
+        Key::Retire => retire(context, &path()?).await,
+        Key::Rotate { within } => {
+            let from = WallMillis(wall_now().0 + u64::try_from(within.as_millis()).unwrap_or(u64::MAX));
+            rotate(context, &path()?, from)
+        }
+        Key::Export { shares, threshold, out } => export(context, &path()?, (shares, threshold), out.as_deref()),
+        Key::Import { files, generations } => import(context, &path()?, &files, generations),
+        Key::Backup(args) => bundle::backup(context, &path()?, &args),
+        Key::Restore { bundle, shares, to } => bundle::restore(context, &bundle, &to, &shares),
+        Key::Provider(guard) => protect(context, &path()?, guard),
+    }
+}
+
+fn guard_name(provider: Option<&Provider>) -> String {
+    match provider {
+        None => "file".to_owned(),
+        Some(Provider::Vault { address, key, .. }) => format!("vault {address}, key {key}"),
+        Some(Provider::Pkcs11 { token, key, .. }) => format!("pkcs11 token {token}, key {key}"),
+    }
+}
+
+async fn status(context: &Context, path: &Path) -> Result<(), Failure> {
+    let Guarded { keyring, provider } = load(path)?;
+    // Without a cluster there is still something to tell.
+    let in_use = match context.connect() {
+        Ok(client) => client.keys_in_use().await.map_err(Failure::from),
+        Err(failure) => Err(failure),
+    };
+    let in_use = in_use
+        .inspect_err(|why| {
+            remark(format!("warning: cannot determine which key generations are in use: {}", why.message))
+        })
+        .ok();
+    let (present, exported) = (keyring.present(wall_now()), keyring.exported.map(|at| time_text(at.0)));
+    let versions = |number: u32| in_use.as_ref().map(|in_use| in_use.get(&number).copied().unwrap_or(0));
+    let needed = in_use.iter().flatten().map(|(number, _)| *number);
+    let missing: Vec<u32> = needed.filter(|number| !keyring.generations.contains_key(number)).collect();
+    let generations: Vec<_> = keyring
+        .generations
+        .iter()
+        .map(|(number, one)| json!({"number": number, "active_from": time_text(one.from.0), "versions": versions(*number)}))
+        .collect();
+    let value = json!({
+        "keyring": path_text(path), "cluster": keyring.cluster.to_string(), "provider": guard_name(provider.as_ref()),
+        "exported": exported, "active_generation": present, "generations": generations, "missing_generations": missing,
+    });
+    context.out.either(&value, || {
+        let row = |(number, one): (&u32, &pacsvault_keys::keyring::Generation)| {
+            let state = if *number == present { "active" } else { "" };
+            let from = if one.from.0 == 0 { "cluster creation".to_owned() } else { time_text(one.from.0) };
+            let versions = versions(*number).map_or_else(|| "?".to_owned(), |count| count.to_string());
+            vec![number.to_string(), from, versions, state.to_owned()]
+        };
+        let rows: Vec<Vec<String>> = keyring.generations.iter().map(row).collect();
+        format!(
+            "Keyring:          {}\nCluster:          {}\nKey provider:     {}\nRecovery shares:  {}\n\n{}",
+            path_text(path),
+            keyring.cluster,
+            guard_name(provider.as_ref()),
+            exported.map_or_else(
+                || "NOT EXPORTED. If you lose the key files, all stored data is lost; run `pacsvault key export`."
+                    .to_owned(),
+                |at| format!("exported at {at}")
+            ),
+            table(&["GENERATION", "ACTIVE FROM", "OBJECT VERSIONS", "STATE"], &rows)
+        )
+    });
+    match missing.as_slice() {
+        [] => Ok(()),
+        missing => {
+            let text = format!("this keyring cannot decrypt all stored data: key generations {missing:?} are missing");
+            Err(Failure::failed(ErrorCode::KeysUnavailable, text).hint("use the latest keyring.toml of this cluster"))
+        }
+    }
+}
+
+/// For clusters none of whose nodes has keys: those that have do it by themselves.
+async fn rewrap(context: &Context) -> Result<(), Failure> {
+    let client = context.connect()?;
+    let bar = context.out.count_bar(client.keys_in_use().await?.values().sum());
+    let count = client.coordinator().rewrap(&|found| bar.inc(found)).await?;
+    bar.finish_and_clear();
+    context.out.either(&json!({"rewrapped": count}), || {
+        format!("Rewrapped {} with the active key generation.", counted(count, "data key"))
+    });
+    Ok(())
+}
+
+fn rotate(context: &Context, path: &Path, from: WallMillis) -> Result<(), Failure> {
+    let Guarded { keyring, provider } = load(path)?;
+    let newest = keyring.generations.keys().next_back().copied().unwrap_or(0) + 1;
+    let keyring = keyring.with_generations(&root_key(path)?, newest, from)?;
+    Guarded { keyring, provider }.save(path, Taken::Replace)?;
+    let from = time_text(from.0);
+    context.out.either(&json!({"generation": newest, "active_from": from, "keyring": path_text(path)}), || {
+        format!(
+            "Created key generation {newest}, which becomes active at {from}. Complete this step before then:\n  \
+             {HAND_OUT}\n\nRun `pacsvault key status` to follow the rewrapping of existing data."
+        )
+    });
+    Ok(())
+}
+
+async fn retire(context: &Context, path: &Path) -> Result<(), Failure> {
+    let (Guarded { mut keyring, provider }, client) = (load(path)?, context.connect()?);
+    if keyring.exported.is_none() {
+        return Err(Failure::usage(
+            "cannot retire key generations before recovery shares are exported: rebuilding a lost catalog requires \
+             the old generations",
+        )
+        .hint("run `pacsvault key export` first"));
+    }
+    let present = keyring.present(wall_now());
+    // It looks at everything, also at what instances share.
+    let outdated = client.coordinator().rewrap(&|_| ()).await?;
+    if outdated > 0 || client.keys_in_use().await?.keys().any(|number| *number < present) {
+        let hint =
+            "distribute the current keyring.toml to all nodes, gateways and clients, then run this command again";
+        return Err(
+            Failure::usage("cannot retire key generations: some data was still using an older generation").hint(hint)
+        );
+    }
+    let kept = keyring.generations.split_off(&present);
+    let retired: Vec<u32> = std::mem::replace(&mut keyring.generations, kept).into_keys().collect();
+    Guarded { keyring, provider }.save(path, Taken::Replace)?;
+    context.out.either(&json!({"retired": retired}), || match retired.len() {
+        0 => format!("No key generation is older than the active generation ({present})."),
+        _ => format!("Retired key generations {retired:?}.\n\n{HAND_OUT} Then destroy all older copies of the file."),
+    });
+    Ok(())
+}
+
+fn export(context: &Context, path: &Path, (count, threshold): (u8, u8), out: Option<&Path>) -> Result<(), Failure> {
+    let Guarded { mut keyring, provider } = load(path)?;
+    let root = root_key(path)?;
+    // Shares of another cluster's root would be found out on the day when they are needed.
+    keyring.clone().with_generations(&root, 1, WallMillis(0))?;
+    let lines = shares::split(&root, keyring.cluster, count, threshold)?;
+    let text = |(number, line): (usize, &String)| {
+        format!(
+            "pacsvault cluster {}: recovery share {number} of {count}\nAny {threshold} shares can recover all \
+             encryption keys: pacsvault key import --keyring keyring.toml FILE...\nKeep this share secret, and store \
+             it separately from the other shares.\n\n{line}\n",
+            keyring.cluster
+        )
+    };
+    let texts: Vec<String> = (1..).zip(&lines).map(text).collect();
+    if let Some(dir) = out {
+        fs::create_dir_all(dir).map_err(|error| Failure::file("create the directory", dir, &error))?;
+        for (text, number) in texts.iter().zip(1..) {
+            let file = dir.join(format!("share-{number}.txt"));
+            pacsvault_files::write(&file, text.as_bytes(), 0o600, Taken::Keep)
+                .map_err(|error| Failure::file("write", &file, &error))?;
+        }
+    }
+    let files = out.map(path_text);
+    let printed = if out.is_some() { Vec::new() } else { lines.clone() };
+    context.out.either(&json!({"shares": printed, "threshold": threshold, "dir": files}), || match &files {
+        Some(dir) => {
+            format!("Wrote {} to {dir}. Print them, then delete the files.", counted(lines.len(), "recovery share"))
+        }
+        None => texts.join("\n"),
+    });
+    if is_incomplete() {
+        // The failure is told at the end. Nobody has these shares: the warning must stay.
+        return Ok(());
+    }
+    keyring.exported = Some(wall_now());
+    Guarded { keyring, provider }.save(path, Taken::Replace)?;
+    remark(format!(
+        "{HAND_OUT} This clears the warning in `pacsvault status`.\nYou can delete recovery.key after you have stored \
+         the shares safely and run `pacsvault key backup`."
+    ));
+    Ok(())
+}
+
+fn import(context: &Context, path: &Path, files: &[PathBuf], generations: u32) -> Result<(), Failure> {
+    let present = path.exists().then(|| Guarded::load(path)).transpose().map_err(|error| {
+        let hint = format!(
+            "if the key provider is permanently unavailable, move {} elsewhere and run this command again",
+            path_text(path)
+        );
+        Failure::from(error).hint(hint)
+    })?;
+    let cluster = match &present {
+        Some(present) => present.keyring.cluster,
+        None => {
+            let ca = path.with_file_name("ca.pem");
+            let text = fs::read_to_string(&ca).map_err(|error| Failure::file("read", &ca, &error))?;
+            Trust::parse(&text, &path_text(&ca))?.cluster()
+        }
+    };
+    let root = root_in(files, cluster)?;
+    if let Some(present) = present {
+        // Another cluster's, or another life's, would open nothing.
+        present.keyring.with_generations(&root, 1, WallMillis(0))?;
+    } else {
+        let mut keyring = Keyring::first(cluster, &root).with_generations(&root, generations, WallMillis(0))?;
+        keyring.exported = Some(wall_now());
+        Guarded { keyring, provider: None }.save(path, Taken::Keep)?;
+        remark(format!("Recovered {} with {}.", path_text(path), counted(generations as usize, "generation")));
+    }
+    let key = path.with_file_name(ROOT_KEY);
+    if !key.exists() {
+        root.save(&key)?;
+    }
+    context.out.either(&json!({"root_key": path_text(&key), "keyring": path_text(path)}), || {
+        format!("The root key is in {}. Delete this file when you no longer need it.", path_text(&key))
+    });
+    Ok(())
+}
+
+fn protect(context: &Context, path: &Path, guard: Guard) -> Result<(), Failure> {
+    let keyring = load(path)?.keyring;
+    let provider = match guard {
+        Guard::File => None,
+        Guard::Vault(vault) => Some(Provider::Vault {
+            address: vault.address,
+            key: vault.name,
+            mount: vault.mount,
+            token_file: vault.token_file,
+            ca: vault.server_ca,
+        }),
+        Guard::Pkcs11(token) => Some(Provider::Pkcs11 {
+            module: token.module,
+            token: token.token,
+            key: token.name,
+            pin_file: token.pin_file,
+        }),
+    };
+    let name = guard_name(provider.as_ref());
+    Guarded { keyring, provider }.save(path, Taken::Replace)?;
+    context.out.either(&json!({"keyring": path_text(path), "provider": name}), || {
+        format!("Set the key provider of {} to {name}.\n{HAND_OUT}", path_text(path))
+    });
+    Ok(())
+}

@@ -1,0 +1,131 @@
+//! The `media export` command, which writes studies to offline media.
+
+use indicatif::ProgressBar;
+use pacsvault_media::{
+    Medium,
+    export::{self, Error, Observer, Options, SkipReason},
+    verify,
+};
+use pacsvault_model::ids::{Uid, WallMillis};
+use pacsvault_ports::peer::ErrorCode;
+use serde_json::json;
+
+use super::report::{failure, print_verified, verification_progress};
+use crate::{
+    args::media::Export,
+    context::Context,
+    failure::{Exit, Failure},
+    output::{path_text, remark},
+};
+
+pub(super) async fn run(context: &Context, args: Export) -> Result<(), Failure> {
+    let client = context.connect()?;
+    let options = Options {
+        dir: args.to,
+        studies: args.study,
+        patient: args.patient,
+        study_date: args.date,
+        all: args.all,
+        split_bytes: args.split,
+        name: args.name,
+        as_received: args.as_received,
+        due_days: args.due.due_days,
+    };
+    let name = export::prepare(&client, &options).await?;
+    let printer = Printer { context, bar: context.out.bytes_bar(0) };
+    let summary = export::run(&client, &options, name, &printer).await;
+    printer.bar.finish_and_clear();
+    // An export only reads the stored data, so its outcome is never unknown.
+    let summary = summary.map_err(|error| Failure { exit: Exit::Failed, ..error.into() })?;
+    if summary.media > 0 && !context.out.json {
+        remark("note: media are not encrypted; anyone who has a medium can read the patient data on it");
+    }
+    match (summary.skipped_studies, summary.media) {
+        (0, 0) => Err(Failure::failed(ErrorCode::NotFound, "no studies or objects match; no medium was written")),
+        (0, _) => Ok(()),
+        (count, _) => Err(Failure::failed(
+            ErrorCode::TransferIncomplete,
+            format!("the export is incomplete; skipped studies: {count}"),
+        )),
+    }
+}
+
+struct Printer<'a> {
+    context: &'a Context,
+    bar: ProgressBar,
+}
+
+impl Observer for Printer<'_> {
+    fn selected(&self, size_bytes: u64) {
+        self.bar.inc_length(size_bytes);
+    }
+
+    fn copied(&self, size_bytes: u64) {
+        self.bar.inc(size_bytes);
+    }
+
+    fn study_skipped(&self, study: &Uid, reason: SkipReason) {
+        let reason = match reason {
+            SkipReason::Empty => "the study is empty or does not exist",
+            SkipReason::OtherPatient => {
+                "the study also contains instances of another patient; select it with --study to export it anyway"
+            }
+            SkipReason::Corrected => {
+                "the study was corrected, but its files contain the original values; pass --as-received to export it \
+                 with a correction notice"
+            }
+        };
+        self.bar.suspend(|| match self.context.out.json {
+            true => self.context.out.value(&json!({"study": study.as_str(), "skip_reason": reason})),
+            false => remark(format!("Skipped study {study}: {reason}")),
+        });
+    }
+
+    fn medium_started(&self, name: &str) {
+        self.bar.set_message(format!("writing {name}"));
+    }
+
+    fn reading_back<T>(&self, read_back: impl FnOnce(&mut dyn FnMut(verify::Event)) -> T) -> T {
+        self.bar.suspend(|| read_back(&mut verification_progress(self.context.out)))
+    }
+
+    fn medium_finished(&self, medium: &Medium, due: Option<WallMillis>) {
+        self.bar.suspend(|| print_verified(self.context, medium, due, &[]));
+    }
+}
+
+impl From<Error> for Failure {
+    fn from(error: Error) -> Self {
+        let message = error.to_string();
+        match error {
+            Error::Request(error) => error.into(),
+            Error::UpgradePending => Self::failed(ErrorCode::UpgradePending, message),
+            Error::DueDateRequired => {
+                Self::usage(format!("{message} with --due-days 0")).hint("use an operator certificate")
+            }
+            Error::PermissionDenied => Self::failed(ErrorCode::PermissionDenied, message)
+                .hint("pass an operator or backup certificate with --cert and --key"),
+            Error::NameTaken(_) => Self::usage(message).hint("choose another name with --name"),
+            Error::InventoryFull => Self::failed(ErrorCode::TransferIncomplete, message)
+                .hint("remove media that were destroyed or given away with `pacsvault media retire NAME --yes`"),
+            Error::FileTooLarge { .. } => {
+                Self::failed(ErrorCode::TransferIncomplete, message).hint("pass a larger size to --split")
+            }
+            Error::TooManyFiles(_) => {
+                Self::failed(ErrorCode::TransferIncomplete, message).hint("pass --split to write several media")
+            }
+            Error::CreateDirectory { .. } => Self::failed(ErrorCode::FileError, message),
+            Error::Medium { dir, source } => failure(&dir, &source),
+            Error::ReadBack { dir, source, invalidated: true } => failure(&dir, &source).hint(
+                "the medium failed read-back verification and was invalidated by removing bagit.txt; try another drive",
+            ),
+            Error::ReadBack { dir, source, invalidated: false } => failure(&dir, &source)
+                .hint("the medium failed read-back verification; do not use it, and try another drive"),
+            Error::Register { dir, source } => Self::from(source).hint(format!(
+                "the medium is complete but is not in the inventory; run `pacsvault media verify {} \
+                 --add-to-inventory`",
+                path_text(&dir)
+            )),
+        }
+    }
+}

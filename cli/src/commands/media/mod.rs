@@ -1,0 +1,22 @@
+//! The `media` commands.
+//!
+//! **Invariants.** Receipts are verified with the CA certificates of the operator, never with those on the medium. A
+//! successful verification is recorded only after the whole medium was read.
+
+mod export;
+mod import;
+mod inventory;
+mod report;
+
+use crate::{args::media::Media, context::Context, failure::Failure};
+
+/// Runs one of them.
+pub async fn run(context: &Context, command: Media) -> Result<(), Failure> {
+    match command {
+        Media::Export(args) => export::run(context, args).await,
+        Media::Import(args) => import::run(context, args).await,
+        Media::List { study } => inventory::list(context, study).await,
+        Media::Verify(args) => inventory::verify(context, args).await,
+        Media::Retire { name, yes } => inventory::retire(context, &name, yes).await,
+    }
+}

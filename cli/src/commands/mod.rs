@@ -1,0 +1,129 @@
+//! The command handlers. The module `commands::NOUN` implements `pacsvault NOUN`.
+//!
+//! A handler converts its arguments, calls a library and prints the result. Code that several command groups use is in
+//! [`shared`].
+
+mod access;
+mod access_key;
+mod approval;
+mod audit;
+mod auth;
+mod backup;
+mod bench;
+mod bucket;
+mod cluster;
+mod completion;
+mod dev;
+mod explain;
+mod find;
+mod hold;
+mod key;
+mod ls;
+mod man;
+mod media;
+mod node;
+mod object;
+mod patient;
+mod pki;
+mod policy;
+mod profile;
+mod receipt;
+mod repair;
+mod retention;
+mod scrub;
+mod share;
+mod shared;
+mod status;
+mod study;
+mod tier;
+mod trash;
+mod volume;
+
+use pacsvault_runtime::outlive_file_limits;
+
+use crate::{
+    args::{Bench, Command, Common, Data, Operations, Protection, Security, Tools, help},
+    context::Context,
+    failure::Failure,
+};
+
+pub async fn run(context: &Context, command: Command) -> Result<(), Failure> {
+    outlive_file_limits();
+    match command {
+        Command::Common(command) => common(context, command).await,
+        Command::Data(command) => data(context, command).await,
+        Command::Protection(command) => protection(context, command).await,
+        Command::Operations(command) => operations(context, command).await,
+        Command::Security(command) => security(context, command).await,
+        Command::Tools(command) => tools(context, command).await,
+    }
+}
+
+async fn common(context: &Context, command: Common) -> Result<(), Failure> {
+    match command {
+        Common::Status(args) => status::run(context, args).await,
+        Common::Ls(args) => ls::run(context, args).await,
+        Common::Find(args) => find::run(context, args).await,
+        Common::Explain { subject } => explain::run(context, subject).await,
+        Common::Dev(args) => dev::run(context, args).await,
+    }
+}
+
+async fn data(context: &Context, command: Data) -> Result<(), Failure> {
+    match command {
+        Data::Study(command) => study::run(context, command).await,
+        Data::Object(command) => object::run(context, command).await,
+        Data::Patient(command) => patient::run(context, command).await,
+        Data::Bucket(command) => bucket::run(context, command).await,
+        Data::Share(command) => share::run(context, command).await,
+        Data::Receipt(command) => receipt::run(context, command).await,
+        Data::Media(command) => media::run(context, command).await,
+    }
+}
+
+async fn protection(context: &Context, command: Protection) -> Result<(), Failure> {
+    match command {
+        Protection::Backup(command) => backup::run(context, command).await,
+        Protection::Trash(command) => trash::run(context, command).await,
+        Protection::Retention(command) => retention::run(context, command).await,
+        Protection::Hold(command) => hold::run(context, command).await,
+    }
+}
+
+async fn operations(context: &Context, command: Operations) -> Result<(), Failure> {
+    match command {
+        Operations::Cluster(command) => cluster::run(context, command).await,
+        Operations::Node(command) => node::run(context, command).await,
+        Operations::Volume(command) => volume::run(context, command).await,
+        Operations::Profile(command) => profile::run(context, command).await,
+        Operations::Tier(command) => tier::run(context, command).await,
+        Operations::Repair(command) => repair::run(context, command).await,
+        Operations::Scrub(command) => scrub::run(context, command).await,
+    }
+}
+
+async fn security(context: &Context, command: Security) -> Result<(), Failure> {
+    match command {
+        Security::Auth(command) => auth::run(context, command).await,
+        Security::Access(command) => access::run(context, command).await,
+        Security::AccessKey(command) => access_key::run(context, command).await,
+        Security::Approval(command) => approval::run(context, command).await,
+        Security::Policy(command) => policy::run(context, command).await,
+        Security::Audit(command) => audit::run(context, command).await,
+        Security::Key(command) => key::run(context, command).await,
+        Security::Pki(command) => pki::run(context, command),
+    }
+}
+
+async fn tools(context: &Context, command: Tools) -> Result<(), Failure> {
+    match command {
+        Tools::Bench(Bench::Benchmark(command)) => bench::run(context, command).await,
+        Tools::Bench(Bench::Probe(args)) => bench::probe::run(context, args).await,
+        Tools::Completion { shell } => completion::run(shell),
+        Tools::Man { out } => man::run(context, &out),
+        Tools::Options => {
+            context.out.say(help::options_text());
+            Ok(())
+        }
+    }
+}

@@ -1,0 +1,63 @@
+//! The `study delete` and `object delete` commands.
+
+use pacsvault_model::ids::{ObjectKey, VersionNumber};
+use pacsvault_ports::peer::{Class, ErrorCode};
+use serde_json::json;
+
+use crate::{
+    args::Rm,
+    commands::shared::destructive::request_deletion,
+    context::Context,
+    failure::Failure,
+    output::{counted, remark},
+    resolve::object::{all_of, named},
+};
+
+/// Deletes through the log.
+pub async fn run(context: &Context, args: Rm) -> Result<(), Failure> {
+    let client = context.connect()?;
+    let text = args.object;
+    let keys: Vec<ObjectKey> = match named(&text, &client.config().tenant)? {
+        Ok(key) => vec![key],
+        Err(_) if args.number.is_some() => return Err(Failure::usage("--version requires the key of a single object")),
+        Err(scope) => all_of(&client, (&text, &scope)).await?.into_iter().map(|sealed| sealed.key()).collect(),
+    };
+    if !args.yes {
+        let what = if keys.len() == 1 { keys[0].to_string() } else { counted(keys.len(), "object") };
+        return Err(
+            Failure::usage(format!("deleting {what} requires confirmation")).hint("run the command again with --yes")
+        );
+    }
+    let mut deleted = 0_u64;
+    for (at, key) in keys.iter().enumerate() {
+        let versions = client.delete(key.clone(), args.number.map(VersionNumber)).await;
+        if versions.as_ref().is_err_and(|fault| fault.code == ErrorCode::ApprovalRequired) {
+            return request_deletion(context, &client, &keys[at..], args.number.map(VersionNumber)).await;
+        }
+        // A delete of unknown outcome that is repeated finds nothing: both mean that it is gone.
+        let versions = versions.map_err(|fault| {
+            let unknown = fault.class == Class::Unknown;
+            let failure = Failure::from(fault);
+            if unknown { failure.hint("run the same command again; repeating a deletion is safe") } else { failure }
+        })?;
+        deleted += versions.len() as u64;
+        let numbers: Vec<u32> = versions.iter().map(|version| version.0).collect();
+        let value = json!({"key": key.to_string(), "versions": numbers});
+        context.out.either(&value, || {
+            if numbers.is_empty() {
+                return format!("{key} was already deleted");
+            }
+            let list: Vec<String> = numbers.iter().map(|number| format!("v{number}")).collect();
+            format!("Deleted {key} {}", list.join(" "))
+        });
+    }
+    if context.out.json {
+        context.out.value(&json!({"summary": {"versions": deleted}}));
+    } else {
+        remark(
+            "note: run `pacsvault trash list` to see how long deleted data remains restorable; it uses disk space \
+             until it is purged",
+        );
+    }
+    Ok(())
+}

@@ -1,0 +1,221 @@
+//! The `pki` commands, which manage certificates in local files and do not contact a cluster.
+
+mod secrets;
+
+use std::{
+    fs, io,
+    path::{Path, PathBuf},
+};
+
+use pacsvault_keys::file::{KEYRING, ROOT_KEY};
+use pacsvault_model::ids::WallMillis;
+use pacsvault_ports::peer::ErrorCode;
+use pacsvault_runtime::wall_now;
+use pacsvault_security::{
+    Authority, Role,
+    pki::{Known, Request, read_certificates},
+};
+use serde_json::{Value, json};
+
+use crate::{
+    args::Pki,
+    commands::shared::keyring,
+    context::Context,
+    failure::Failure,
+    output::{Listing, Row, counted, path_text, remark, time_text},
+};
+
+/// Certificates.
+pub fn run(context: &Context, command: Pki) -> Result<(), Failure> {
+    match command {
+        Pki::Init { dir } => {
+            keyring::refuse_others(&dir)?;
+            let authority = Authority::create(&dir, wall_now())?;
+            keyring::create(&dir, authority.cluster())?;
+            let (cluster, folder) = (authority.cluster().to_string(), path_text(&dir));
+            let value = json!({
+                "cluster": cluster, "ca": path_text(&dir.join("ca.pem")), "ca_key": path_text(&dir.join("ca.key")),
+                "keyring": path_text(&dir.join(KEYRING)), "root_key": path_text(&dir.join(ROOT_KEY)),
+            });
+            context.out.either(&value, || {
+                format!(
+                    "Created the certificate authority (CA) and encryption keys for cluster {cluster}.\n  \
+                     {folder}/ca.pem        CA certificate; distribute it to all nodes and clients\n  \
+                     {folder}/ca.key        CA private key, used to issue certificates; keep it secret\n  \
+                     {folder}/keyring.toml  Encryption keys; distribute them to nodes and gateways\n  \
+                     {folder}/recovery.key  Root key that can regenerate keyring.toml; keep it offline\n\n\
+                     WARNING: If you lose both keyring.toml and recovery.key, all stored data is permanently lost.\n\
+                     Export recovery shares now:\n  \
+                     pacsvault key export --keyring {folder}/keyring.toml --shares 5 --threshold 3\n\n\
+                     Then issue a certificate for each node, operator and gateway:\n  \
+                     pacsvault pki issue {folder} --role node NAME --host ADDRESS\n  \
+                     pacsvault pki issue {folder} --role operator NAME\n  \
+                     pacsvault pki issue {folder} --role gateway NAME"
+                )
+            });
+        }
+        Pki::Issue { dir, ca_dir, role, name, hosts, days } => {
+            let ca_dir = ca_dir.unwrap_or_else(|| dir.clone());
+            let authority = Authority::open(&ca_dir)?;
+            let request = Request { role, name: &name, hosts: &hosts, now: wall_now(), days };
+            let files = authority.issue(&dir, &request)?;
+            let value = json!({
+                "role": role.as_str(), "name": name, "cluster": authority.cluster().to_string(), "days": days,
+                "cert": path_text(&files.certificate), "key": path_text(&files.key),
+            });
+            context.out.either(&value, || {
+                let (cert, key) = (path_text(&files.certificate), path_text(&files.key));
+                let next = match role {
+                    Role::Node => {
+                        format!(
+                            "Copy these two files, ca.pem and keyring.toml to node {name}, then start pacsvault-node \
+                             on it."
+                        )
+                    }
+                    Role::Gateway | Role::Operator | Role::Auditor | Role::Backup => {
+                        format!(
+                            "To use it, run: pacsvault --ca {}/ca.pem --cert {cert} --key {key} COMMAND",
+                            path_text(&ca_dir)
+                        )
+                    }
+                };
+                format!("Issued a certificate for {role} {name}, valid for {days} days.\n  {cert}\n  {key}\n{next}")
+            });
+        }
+        Pki::Renew { dir, ca_dir, certificates, days } => {
+            let authority = Authority::open(&ca_dir)?;
+            for path in certificates {
+                let old = fs::read_to_string(&path).map_err(|error| Failure::file("read", &path, &error))?;
+                let (identity, files) = authority.renew(&dir, &old, wall_now(), days)?;
+                let value = json!({
+                    "role": identity.role.as_str(), "name": identity.name, "cluster": identity.cluster.to_string(),
+                    "days": days, "cert": files.certificate, "key": files.key,
+                });
+                context.out.either(&value, || {
+                    let (cert, key) = (files.certificate.display(), files.key.display());
+                    format!(
+                        "Renewed the certificate of {} {}, valid for {days} days.\n  {cert}\n  {key}",
+                        identity.role, identity.name
+                    )
+                });
+            }
+        }
+        Pki::List { paths } => return list(context, &paths),
+        Pki::Secrets { dir, nodes, namespace, eviction_webhook, backup, without_keys } => {
+            return secrets::run(
+                context,
+                &dir,
+                &nodes,
+                &namespace,
+                secrets::Wanted { eviction_webhook, backup, without_keys },
+            );
+        }
+        Pki::RotateCa { from, to } => {
+            let authority = Authority::open(&from)?.follow(&to, wall_now())?;
+            let cluster = authority.cluster().to_string();
+            let value = json!({"cluster": cluster, "ca": to.join("ca.pem"), "ca_key": to.join("ca.key")});
+            context.out.either(&value, || {
+                let (from, to) = (from.display(), to.display());
+                format!(
+                    "Created a new CA for cluster {cluster}.\n  {to}/ca.pem  CA certificate\n  {to}/ca.key  CA \
+                     private key, used to issue certificates; keep it secret\n\nComplete each step on all nodes, \
+                     gateways and clients before you start the next one.\nNodes reload their certificates on SIGHUP. \
+                     Gateways reload them automatically within 10 s.\n  1. Trust both CAs. Create this file and \
+                     distribute it as ca.pem:\n       cat {to}/ca.pem {from}/ca.pem > both.pem\n  2. Renew all \
+                     certificates and distribute the new files:\n       pacsvault pki renew OUT --ca-dir {to} \
+                     CERTIFICATE...\n  3. Stop trusting the old CA: distribute {to}/ca.pem as ca.pem.\n\nKeep \
+                     {from}/ca.pem. You need it to verify receipts that were signed before the rotation."
+                )
+            });
+        }
+    }
+    Ok(())
+}
+
+/// A certificate in a file.
+struct Listed {
+    known: Known,
+    file: PathBuf,
+}
+
+impl Listed {
+    /// The certificates of one file.
+    fn in_file(path: &Path) -> Result<Vec<Self>, Failure> {
+        let text = fs::read_to_string(path).map_err(|error| Failure::file("read", path, &error))?;
+        let known = read_certificates(&text, &path_text(path))?;
+        Ok(known.into_iter().map(|known| Self { known, file: path.to_owned() }).collect())
+    }
+
+    fn holder(&self) -> String {
+        self.known.identity.as_ref().map_or_else(|| "ca".to_owned(), ToString::to_string)
+    }
+
+    fn days_left(&self, now: WallMillis) -> u64 {
+        self.known.end.at.0.saturating_sub(now.0) / 86_400_000
+    }
+}
+
+struct CertificateRow {
+    subject: String,
+    expires: String,
+    days_left: u64,
+    file: String,
+}
+
+impl Row for CertificateRow {
+    fn json(&self) -> Value {
+        json!({"subject": self.subject, "expires": self.expires, "days_left": self.days_left, "file": self.file})
+    }
+
+    fn cells(&self) -> Vec<String> {
+        vec![self.subject.clone(), self.expires.clone(), self.days_left.to_string(), self.file.clone()]
+    }
+}
+
+/// Whose certificates there are, the one that ends first on top.
+fn list(context: &Context, paths: &[PathBuf]) -> Result<(), Failure> {
+    let mut found = Vec::new();
+    for path in paths {
+        if !path.is_dir() {
+            found.extend(Listed::in_file(path)?);
+            continue;
+        }
+        for file in pem_files(path)? {
+            match Listed::in_file(&file) {
+                Ok(listed) => found.extend(listed),
+                // Keys and the certificates of other programs may lie beside ours.
+                Err(why) => remark(format!("Skipped {}: {}", path_text(&file), why.message)),
+            }
+        }
+    }
+    found.sort_by_key(|listed| listed.known.end);
+    let now = wall_now();
+    let mut listing = Listing::new(context.out);
+    for listed in &found {
+        listing.push(&CertificateRow {
+            subject: listed.holder(),
+            expires: time_text(listed.known.end.at.0),
+            days_left: listed.days_left(now),
+            file: path_text(&listed.file),
+        });
+    }
+    listing.finish(&["SUBJECT", "EXPIRES", "DAYS LEFT", "FILE"]);
+    match found.iter().filter(|listed| listed.known.end.is_told(now)).count() {
+        0 => Ok(()),
+        count => {
+            let text = format!("{} expired or will expire soon", counted(count, "certificate"));
+            Err(Failure::failed(ErrorCode::CertificateExpiring, text)
+                .hint("renew certificates with `pacsvault pki renew`"))
+        }
+    }
+}
+
+/// `*.pem` of a folder, by name.
+fn pem_files(folder: &Path) -> Result<Vec<PathBuf>, Failure> {
+    let failed = |error: io::Error| Failure::file("list", folder, &error);
+    let entries = fs::read_dir(folder).map_err(failed)?.collect::<Result<Vec<_>, _>>().map_err(failed)?;
+    let mut files: Vec<PathBuf> = entries.iter().map(fs::DirEntry::path).collect();
+    files.retain(|file| file.extension().is_some_and(|extension| extension == "pem"));
+    files.sort();
+    Ok(files)
+}

@@ -1,0 +1,72 @@
+//! The `repair` commands, which monitor automatic repair and retry failed repairs.
+
+use pacsvault_model::health::report::Health;
+use pacsvault_view::json;
+use serde_json::json;
+
+use super::shared::{health, retry};
+use crate::{
+    args::Repair,
+    context::Context,
+    failure::Failure,
+    output::{table, time_text},
+};
+
+/// Looks, or tries again.
+pub async fn run(context: &Context, command: Repair) -> Result<(), Failure> {
+    let client = context.connect()?;
+    match command {
+        Repair::Status => {
+            let health = retry::during_election(async || client.health().await).await?;
+            let layout = client.layout().await.ok();
+            context.out.either(&json::health(&health, layout.as_deref()), || words(&health));
+            Ok(())
+        }
+        Repair::Retry => {
+            client.retry_quarantined().await?;
+            context.out.either(&json!({"retried": true}), || {
+                "Retrying the repair of all quarantined stripes. Follow the progress with `pacsvault repair status`."
+                    .to_owned()
+            });
+            Ok(())
+        }
+    }
+}
+
+fn words(health: &Health) -> String {
+    let mut lines = vec!["data:".to_owned()];
+    lines.extend(health::protection_words(health));
+    lines.extend(health::work_words(health));
+    if health.quarantined.is_empty() {
+        return lines.join("\n");
+    }
+    let rows: Vec<Vec<String>> = health
+        .quarantined
+        .iter()
+        .map(|it| vec![it.instance.to_string(), it.stripe.to_string(), time_text(it.since.0), it.reason.clone()])
+        .collect();
+    lines.push(String::new());
+    lines.push(table(&["WRITE ID", "STRIPE", "QUARANTINED AT", "REASON"], &rows));
+    let shown = health.quarantined.len() as u64;
+    if health.quarantined_total > shown {
+        lines.push(format!("and {} more", health.quarantined_total - shown));
+    }
+    lines.push(
+        "Quarantined stripes are retried when the cluster layout changes. To retry now, run `pacsvault repair retry`."
+            .to_owned(),
+    );
+    lines.join("\n")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::commands::shared::health::tests::health;
+
+    #[test]
+    fn each_stripe_quarantined_is_listed_with_its_reason() {
+        let text = words(&Health { quarantined_total: 5, ..health() });
+        assert!(text.contains("1 of 2 shards") && text.contains("and 4 more"), "{text}");
+        assert!(!words(&Health::default()).contains("WRITE ID"));
+    }
+}

@@ -1,0 +1,375 @@
+//! Draining of nodes and volumes, and removal of nodes.
+//!
+//! **Invariants.** A drain starts only after its plan was shown and confirmed. An unsafe drain is rejected with the
+//! reason, both here and by the catalog. A target is reported as empty only when the plan of the cluster says so.
+
+use std::time::Duration;
+
+use pacsvault_client::Client;
+use pacsvault_model::{
+    catalog::command::DrainTarget,
+    health::{
+        Loss,
+        report::{DrainPlan, WhatIf},
+    },
+    layout::{Layout, Node, NodeState, VolumeState},
+};
+use pacsvault_ports::peer::{Class, ErrorCode, RequestError};
+use pacsvault_view::text::{labeled, volume_name};
+use serde_json::{Value, json};
+use tokio::time::{Instant, sleep};
+
+use super::{health::stripes, retry};
+use crate::{
+    args::{Drain, Remove, Undrain},
+    context::Context,
+    failure::Failure,
+    output::{remark, size_text, span_text},
+    resolve,
+};
+
+/// Pause between two looks at how much is left.
+const LOOK_EVERY: Duration = Duration::from_secs(1);
+/// Without a terminal for the bar, a line of progress this often.
+const TELL_EVERY: Duration = Duration::from_secs(10);
+/// How long nobody may be able to tell how much is left: longer than an election.
+const SILENCE_MAX: Duration = Duration::from_secs(60);
+/// What stops a drain, for those who no longer watch it.
+const STOPS: &str = "to cancel the drain, run `pacsvault node undrain` or `pacsvault volume undrain`";
+
+/// Empties.
+pub async fn drain(context: &Context, args: Drain) -> Result<(), Failure> {
+    let client = context.connect()?;
+    let layout = client.layout().await?;
+    let (target, name) = resolve::cluster::target(&layout, &args.target)?;
+    let plan = retry::during_election(async || client.drain_plan(target).await).await?;
+    context.out.either(&plan_value(&plan, &name), || plan_words(&plan, &name, &layout));
+    check_safe(&plan, &name)?;
+    if args.dry_run {
+        return Ok(());
+    }
+    if !args.yes {
+        return Err(Failure::usage(format!("draining {name} requires confirmation")).hint("add --yes to confirm"));
+    }
+    client.drain(target).await?;
+    let begun = json!({"draining": name});
+    if !args.wait {
+        let next = "Follow the progress with `pacsvault status --watch`.";
+        context.out.either(&begun, || format!("Started draining {name}. {next}"));
+        return Ok(());
+    }
+    let emptied = wait_until_empty(context, &client, target, plan, STOPS).await?;
+    let took = span_text(emptied.as_secs());
+    context.out.either(&json!({"drained": name, "seconds": emptied.as_secs()}), || {
+        let next = match target {
+            DrainTarget::Node(node) => {
+                format!("To remove it, run `pacsvault node remove {} --yes`.", layout.name_of(node))
+            }
+            DrainTarget::Volume(volume) => {
+                format!("Run `pacsvault volume fence {volume} --yes`, then remove it from the node's configuration.")
+            }
+        };
+        format!("Drained {name} in {took}. {next}")
+    });
+    Ok(())
+}
+
+/// Refuses what would break a contract.
+fn check_safe(plan: &DrainPlan, name: &str) -> Result<(), Failure> {
+    if plan.safe {
+        return Ok(());
+    }
+    let text = format!("cannot drain {name} safely: {}", plan.reasons.join("; "));
+    Err(Failure::failed(ErrorCode::TargetUnachievable, text)
+        .hint("add a node or a volume first; `pacsvault cluster plan` shows what each topology can tolerate"))
+}
+
+async fn wait_until_empty(
+    context: &Context,
+    client: &Client,
+    target: DrainTarget,
+    first: DrainPlan,
+    next: &str,
+) -> Result<Duration, Failure> {
+    let began = Instant::now();
+    let (mut told, mut answered) = (began, began);
+    let mut total = first.moves.shard_bytes;
+    let bar = context.out.bytes_bar(total);
+    // The listener outlives each iteration, because a signal that arrives while there is none is discarded.
+    let mut interrupted = std::pin::pin!(tokio::signal::ctrl_c());
+    loop {
+        match client.drain_plan(target).await {
+            Ok(plan) if plan.empty => {
+                bar.finish_and_clear();
+                return Ok(began.elapsed());
+            }
+            Ok(plan) => {
+                answered = Instant::now();
+                let left = plan.moves.shard_bytes;
+                // Writes that were under way still land there.
+                total = total.max(left);
+                bar.set_length(total);
+                bar.set_position(total - left);
+                if bar.is_hidden() && told.elapsed() >= TELL_EVERY {
+                    told = Instant::now();
+                    tell_progress(client, &plan).await;
+                }
+            }
+            Err(fault) if fault.class == Class::Retry && answered.elapsed() < SILENCE_MAX => {}
+            Err(fault) => {
+                bar.abandon();
+                return Err(still_draining(fault, next));
+            }
+        }
+        tokio::select! {
+            () = sleep(LOOK_EVERY) => {}
+            _ = &mut interrupted => {
+                bar.abandon();
+                let text = "stopped waiting; data continues to move in the background";
+                return Err(Failure::failed(ErrorCode::Interrupted, text).hint(next));
+            }
+        }
+    }
+}
+
+fn still_draining(fault: RequestError, next: &str) -> Failure {
+    Failure::from(fault)
+        .hint(format!("data continues to move in the background (see `pacsvault status --watch`); {next}"))
+}
+
+/// For logs: standard error, so that results stay results.
+async fn tell_progress(client: &Client, plan: &DrainPlan) {
+    let (left, count) = (size_text(plan.moves.shard_bytes), stripes(plan.moves.stripes));
+    let why = client.health().await.map(|health| health.held_back).unwrap_or_default();
+    let why = if why.is_empty() { String::new() } else { format!("; waiting: {}", why.join("; ")) };
+    remark(format!("note: {left} in {count} left to move{why}"));
+}
+
+fn plan_words(plan: &DrainPlan, name: &str, layout: &Layout) -> String {
+    let volumes: Vec<String> = plan.volumes.iter().map(|volume| volume_name(layout, *volume)).collect();
+    let mut lines = vec![format!("Drain plan for {name}:")];
+    lines.extend(labeled("volumes", volumes));
+    if plan.empty {
+        lines.extend(labeled("to move", ["nothing".to_owned()]));
+    } else {
+        let amount = format!("{} in {}", size_text(plan.moves.shard_bytes), stripes(plan.moves.stripes));
+        let rate = size_text(plan.rate_bytes_per_s);
+        let duration = plan.takes_s.map(|seconds| format!("about {} at {rate}/s", span_text(seconds)));
+        lines.extend(labeled("to move", [amount]));
+        lines.extend(labeled("duration", [duration.unwrap_or_else(|| "unknown".to_owned())]));
+        lines.extend(labeled("free space", [format!("{} on other volumes", size_text(plan.free_elsewhere_bytes))]));
+    }
+    lines.extend(labeled("safe", [if plan.safe { "yes" } else { "NO" }.to_owned()]));
+    lines.extend(labeled("checks", plan.reasons.iter().cloned()));
+    lines.join("\n")
+}
+
+fn plan_value(plan: &DrainPlan, name: &str) -> Value {
+    json!({
+        "target": name, "volumes": plan.volumes.iter().map(ToString::to_string).collect::<Vec<_>>(), "safe": plan.safe,
+        "reasons": plan.reasons, "stripes_to_move": plan.moves.stripes, "bytes_to_move": plan.moves.shard_bytes,
+        "free_elsewhere_bytes": plan.free_elsewhere_bytes, "estimated_duration_s": plan.takes_s,
+        "rate_bytes_per_s": plan.rate_bytes_per_s, "empty": plan.empty,
+    })
+}
+
+/// Uses it again.
+pub async fn undrain(context: &Context, args: Undrain) -> Result<(), Failure> {
+    let client = context.connect()?;
+    let (target, name) = resolve::cluster::target(&*client.layout().await?, &args.target)?;
+    client.undrain(target).await?;
+    context.out.either(&json!({"undrained": name}), || {
+        format!("Canceled the drain of {name}. It can receive new shards again.")
+    });
+    Ok(())
+}
+
+/// Retires.
+pub async fn remove(context: &Context, args: Remove) -> Result<(), Failure> {
+    let client = context.connect()?;
+    let layout = client.layout().await?;
+    let node = resolve::cluster::node(&layout, &args.node)?;
+    if args.gone && !give_up(context, &client, &layout, node, &args).await? {
+        return Ok(());
+    }
+    let plan = retry::during_election(async || client.drain_plan(DrainTarget::Node(node.id)).await).await?;
+    check_empty(&plan, node)?;
+    check_safe(&plan, &format!("node {}", node.name))?;
+    if !args.yes {
+        let text = format!("permanently removing node {} requires confirmation", node.name);
+        return Err(Failure::usage(text).hint("add --yes to confirm"));
+    }
+    client.remove_node(node.id).await?;
+    let value = json!({"removed": node.name.as_str(), "node": node.id.0});
+    context.out.either(&value, || {
+        format!("Removed node {}. Stop its process; its machine and disks can then be reused.", node.name)
+    });
+    Ok(())
+}
+
+/// Fences the volumes of a node that never returns; says whether all of it is rebuilt, which only `--wait` waits for.
+async fn give_up(
+    context: &Context,
+    client: &Client,
+    layout: &Layout,
+    node: &Node,
+    args: &Remove,
+) -> Result<bool, Failure> {
+    let answers = client.status().await.nodes.iter().any(|view| view.id == Some(node.id) && view.answer.is_ok());
+    check_gone(node, answers)?;
+    let loss = Loss { nodes: vec![node.id], ..Loss::default() };
+    let what_if = retry::during_election(async || client.what_if(loss.clone()).await).await?;
+    check_rebuildable(&what_if, node)?;
+    let target = DrainTarget::Node(node.id);
+    let plan = retry::during_election(async || client.drain_plan(target).await).await?;
+    let (bytes, count) = (size_text(plan.moves.shard_bytes), stripes(plan.moves.stripes));
+    if !args.yes {
+        let text = format!(
+            "declaring node {} permanently lost requires confirmation ({bytes} in {count} to rebuild)",
+            node.name
+        );
+        return Err(Failure::usage(text).hint("add --yes to confirm"));
+    }
+    let held = layout.volumes.values().filter(|volume| volume.node == node.id && volume.state != VolumeState::Fenced);
+    for volume in held {
+        client.fence_volume(volume.id).await?;
+    }
+    let value =
+        json!({"declared_lost": node.name.as_str(), "node": node.id.0, "bytes_to_rebuild": plan.moves.shard_bytes});
+    let next = format!("when the rebuild has finished, run `pacsvault node remove {} --yes`", node.name);
+    // With `--wait`, the operator needs `next` only if the wait is interrupted or fails.
+    let then = if args.wait { "the node will be removed when the rebuild has finished" } else { next.as_str() };
+    context
+        .out
+        .either(&value, || format!("Declared node {} lost. Rebuilding {bytes} on other nodes; {then}.", node.name));
+    if args.wait {
+        wait_until_empty(context, client, target, plan, &next).await?;
+    }
+    Ok(args.wait)
+}
+
+/// Refuses to give up what lives: whoever hears it, hears a node that holds shards.
+fn check_gone(node: &Node, answers: bool) -> Result<(), Failure> {
+    let heard = node.state == NodeState::Up;
+    if !heard && !answers {
+        return Ok(());
+    }
+    let who = if answers { "it still responds" } else { "the leader received a heartbeat from it recently" };
+    let text = format!("cannot declare node {} lost: {who}", node.name);
+    let hint = format!("drain it with `pacsvault node drain {} --yes --wait`, or shut it down and retry", node.name);
+    Err(Failure::failed(ErrorCode::NodeStillRunning, text).hint(hint))
+}
+
+/// Refuses to fence what nothing else can restore: as long as it is not fenced it may return.
+fn check_rebuildable(what_if: &WhatIf, node: &Node) -> Result<(), Failure> {
+    if what_if.all_readable {
+        return Ok(());
+    }
+    let text = format!("cannot declare node {} lost: some data cannot be read or rebuilt without it", node.name);
+    let hint = "first bring back any other nodes or volumes that are down; `pacsvault cluster what-if --lose-node \
+                NODE` shows how much data is affected";
+    Err(Failure::failed(ErrorCode::WouldBeUnreadable, text).hint(hint))
+}
+
+/// Refuses to retire what holds something, and says what to do about it.
+fn check_empty(plan: &DrainPlan, node: &Node) -> Result<(), Failure> {
+    if plan.empty {
+        return Ok(());
+    }
+    let (bytes, count) = (size_text(plan.moves.shard_bytes), stripes(plan.moves.stripes));
+    let text = format!("cannot remove node {}: it still stores {bytes} in {count}", node.name);
+    let hint = match node.state {
+        NodeState::Down | NodeState::Lost => format!(
+            "wait until its shards are rebuilt on other nodes (see `pacsvault status --watch`); if the node is \
+             permanently lost, start the rebuild now with `pacsvault node remove {} --lost --yes --wait`",
+            node.name
+        ),
+        NodeState::Up | NodeState::Suspect | NodeState::Removed => {
+            format!("drain it first with `pacsvault node drain {} --yes --wait`", node.name)
+        }
+    };
+    Err(Failure::failed(ErrorCode::NodeNotEmpty, text).hint(hint))
+}
+
+#[cfg(test)]
+mod tests {
+    use pacsvault_model::{health::Sums, ids::NodeId};
+
+    use super::*;
+    use crate::resolve::cluster::tests::layout;
+
+    fn plan(safe: bool, empty: bool) -> DrainPlan {
+        let layout = layout();
+        let moves = Sums { stripes: 8, content_bytes: 8 << 20, shard_bytes: 2 << 20 };
+        DrainPlan {
+            target: DrainTarget::Node(NodeId(2)),
+            volumes: layout.volumes.values().filter(|it| it.node == NodeId(2)).map(|it| it.id).collect(),
+            safe,
+            reasons: vec!["standard v1: 2 nodes are left for 3 shards".to_owned()],
+            moves: if empty { Sums::default() } else { moves },
+            free_elsewhere_bytes: 1 << 30,
+            takes_s: Some(5),
+            rate_bytes_per_s: 1 << 20,
+            empty,
+        }
+    }
+
+    #[test]
+    fn what_is_unsafe_is_refused_with_the_arithmetic() {
+        assert!(check_safe(&plan(true, false), "node east-1").is_ok());
+        let failure = check_safe(&plan(false, false), "node east-1").expect_err("unsafe");
+        assert_eq!(failure.code, ErrorCode::TargetUnachievable);
+        assert!(failure.message.contains("2 nodes are left for 3 shards"), "{}", failure.message);
+    }
+
+    #[test]
+    fn a_node_that_holds_something_is_not_retired() {
+        let layout = layout();
+        let up = &layout.nodes[&NodeId(3)];
+        assert!(check_empty(&plan(true, true), up).is_ok());
+        let failure = check_empty(&plan(true, false), up).expect_err("holds something");
+        assert_eq!(failure.code, ErrorCode::NodeNotEmpty);
+        assert!(failure.hint.expect("a hint").contains("pacsvault node drain west-1 --yes --wait"));
+        let dead = Node { state: NodeState::Lost, ..up.clone() };
+        let failure = check_empty(&plan(true, false), &dead).expect_err("holds something");
+        assert!(failure.hint.expect("a hint").contains("rebuilt on other nodes"));
+    }
+
+    #[test]
+    fn only_what_nobody_hears_is_given_up() {
+        let layout = layout();
+        let up = &layout.nodes[&NodeId(3)];
+        let silent = Node { state: NodeState::Suspect, ..up.clone() };
+        assert!(check_gone(&silent, false).is_ok());
+        for (node, answers) in [(up, false), (up, true), (&silent, true)] {
+            let failure = check_gone(node, answers).expect_err("somebody hears it");
+            assert_eq!(failure.code, ErrorCode::NodeStillRunning);
+            assert!(failure.hint.expect("a hint").contains("drain west-1"));
+        }
+    }
+
+    #[test]
+    fn what_nothing_else_can_restore_is_not_fenced() {
+        let layout = layout();
+        let node = &layout.nodes[&NodeId(3)];
+        assert!(check_rebuildable(&WhatIf { all_readable: true, ..WhatIf::default() }, node).is_ok());
+        let failure = check_rebuildable(&WhatIf::default(), node).expect_err("unreadable");
+        assert_eq!(failure.code, ErrorCode::WouldBeUnreadable);
+    }
+
+    #[test]
+    fn a_plan_says_what_moves_how_long_and_whether_it_is_safe() {
+        let text = plan_words(&plan(true, false), "node east-1", &layout());
+        for word in [
+            "Drain plan for node east-1:\n  volumes:     22abababab",
+            "2.0 MiB in 8 stripes",
+            "about 5 s at 1.0 MiB/s",
+            "1.0 GiB on other volumes",
+            "safe:        yes",
+        ] {
+            assert!(text.contains(word), "{word}: {text}");
+        }
+        assert!(plan_words(&plan(false, true), "x", &layout()).contains("safe:        NO"));
+        assert_eq!(plan_value(&plan(true, false), "x")["bytes_to_move"], 2 << 20);
+    }
+}

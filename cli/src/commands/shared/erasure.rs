@@ -1,0 +1,53 @@
+//! Verifies that erased studies can no longer be decrypted and that their shards are gone.
+
+use std::time::{Duration, Instant};
+
+use pacsvault_client::Client;
+use pacsvault_model::{ids::Extent, wire::v1};
+use pacsvault_ports::peer::ErrorCode;
+use serde_json::json;
+
+use crate::{context::Context, failure::Failure};
+
+/// How long an erasure waits for volumes to sweep, and how often it looks.
+const SWEPT_WITHIN: Duration = Duration::from_secs(60);
+
+const LOOK_EVERY: Duration = Duration::from_secs(2);
+
+/// Has every record tried with the keys, and every shard looked for on its volume.
+pub async fn prove_erased(context: &Context, client: &Client, studies: &[Extent]) -> Result<(), Failure> {
+    let (began, mut is_all_gone) = (Instant::now(), true);
+    for study in studies.iter().map(Extent::to_string) {
+        let mut left = client.verify_erasure(&study).await?;
+        while left.decryptable == 0 && left.shards > 0 && began.elapsed() < SWEPT_WITHIN {
+            tokio::time::sleep(LOOK_EVERY).await;
+            left = client.verify_erasure(&study).await?;
+        }
+        let v1::VerifyErasureResponse { records, decryptable: opened, shards, unreachable: unheard, .. } = left;
+        if records == 0 {
+            return Err(Failure::failed(
+                ErrorCode::NotFound,
+                format!("cannot verify the erasure of {study}: the catalog has no record of this study"),
+            ));
+        }
+        let is_gone = opened + shards + unheard == 0;
+        is_all_gone &= is_gone;
+        let value = json!({"study": study, "erased": is_gone, "records": records, "decryptable_records": opened, "remaining_shards": shards, "unreachable_shards": unheard});
+        context.out.either(&value, || {
+            let word = if is_gone { "Erased" } else { "ERASURE INCOMPLETE for" };
+            format!(
+                "{word} {study}: {opened} of {records} records can be decrypted, {shards} shards remain on volumes, \
+                 and {unheard} shards are on unreachable volumes"
+            )
+        });
+    }
+    if is_all_gone {
+        Ok(())
+    } else {
+        Err(Failure::failed(
+            ErrorCode::ErasureIncomplete,
+            "cannot confirm the erasure: some records or shards remain, or their volumes are unreachable; check again \
+             later with `pacsvault patient erase --verify UID`",
+        ))
+    }
+}

@@ -1,0 +1,10 @@
+//! Code that the handlers of several command groups use.
+
+pub mod destructive;
+pub mod drain;
+pub mod erasure;
+pub mod health;
+pub mod keyring;
+pub mod retention_status;
+pub mod retry;
+pub mod version;
