@@ -17,7 +17,11 @@ use pacsvault_ports::{
 };
 use rocksdb::{DB, checkpoint};
 
-use crate::{directory::remove_dir, error, failed, store::Shared};
+use crate::{
+    directory::remove_dir,
+    error::{error, failed},
+    shared::Shared,
+};
 
 const MAKE: &str = "creating a checkpoint";
 const READ: &str = "reading a checkpoint";

@@ -12,7 +12,7 @@ use std::{
 use pacsvault_files::Lock;
 use pacsvault_ports::{crash, kv::KvError};
 
-use crate::{error, failed};
+use crate::error::{error, failed};
 
 const CURRENT: &str = "CURRENT";
 const CURRENT_PART: &str = "CURRENT.part";

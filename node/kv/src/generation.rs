@@ -12,8 +12,8 @@ use rocksdb::{BlockBasedIndexType, BlockBasedOptions, Cache, DB, DBCompressionTy
 
 use crate::{
     directory::remove_dir,
-    failed,
-    store::{Journal, Options},
+    error::failed,
+    options::{Journal, Options},
 };
 
 /// What to expect in the directory.

@@ -15,7 +15,7 @@ use pacsvault_ports::{
     kv::{CheckpointFile, Install, InstallError, KvError},
 };
 
-use crate::{checkpoint::digest, directory::sync_dir, failed, store::Shared};
+use crate::{checkpoint::digest, directory::sync_dir, error::failed, shared::Shared};
 
 const STEP: &str = "installing a checkpoint";
 

@@ -18,19 +18,12 @@
 
 mod checkpoint;
 mod directory;
+mod error;
 mod generation;
 mod install;
+mod options;
+mod shared;
 mod store;
 
-pub use store::{Journal, Options, RocksKv};
-
-use pacsvault_ports::kv::KvError;
-
-/// Turns any library's error into the port's.
-fn failed<E: std::fmt::Display>(step: &'static str) -> impl Fn(E) -> KvError {
-    move |error| KvError { step, message: error.to_string() }
-}
-
-fn error(step: &'static str, message: impl Into<String>) -> KvError {
-    KvError { step, message: message.into() }
-}
+pub use options::{Journal, Options};
+pub use store::RocksKv;

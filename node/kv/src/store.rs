@@ -1,11 +1,8 @@
-//! The store itself: reads, batches, flushes, and the swap of content.
+//! The implementation of the key-value port: opening, reads, batches and flushes.
 
 use std::{
     path::Path,
-    sync::{
-        Arc, LazyLock, Mutex, MutexGuard, OnceLock, PoisonError, RwLock,
-        atomic::{AtomicU64, Ordering},
-    },
+    sync::{Arc, LazyLock},
 };
 
 use pacsvault_ports::{
@@ -17,73 +14,18 @@ use rocksdb::{DBRawIterator, ReadOptions, WriteBatch, WriteOptions};
 use crate::{
     checkpoint::RocksCheckpoint,
     directory::{Directory, Pointer, gone},
-    failed,
+    error::failed,
     generation::{Expect, Generation, discard},
     install::RocksInstall,
+    options::{Journal, Options},
+    shared::Shared,
 };
-
-/// How writes become durable.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Journal {
-    /// Every batch goes to a journal first; a synced write waits for it. For the consensus log.
-    Synced,
-    /// No journal: batches become durable with the next flush, and a crash loses what came after it. For state that
-    /// something else can replay.
-    Off,
-}
-
-/// Settings of a store.
-#[derive(Debug, Clone)]
-#[non_exhaustive]
-pub struct Options {
-    /// How writes become durable.
-    pub journal: Journal,
-    /// Memory for blocks read, in bytes; also holds indexes and filters. At least 8 MiB is sensible.
-    pub block_cache_bytes: usize,
-    /// Memory for changes before they are written as a table, in bytes; two such buffers may exist at once.
-    pub write_buffer_bytes: usize,
-}
-
-impl Options {
-    /// For the consensus log: journal, a small cache (entries are read once, soon after they are written).
-    pub fn log() -> Self {
-        Self { journal: Journal::Synced, block_cache_bytes: 16 << 20, write_buffer_bytes: 32 << 20 }
-    }
-
-    /// For the catalog's state: no journal, a cache for lookups.
-    pub fn state() -> Self {
-        Self { journal: Journal::Off, block_cache_bytes: 128 << 20, write_buffer_bytes: 64 << 20 }
-    }
-
-    /// With a cache of another size.
-    #[must_use]
-    pub fn with_block_cache_bytes(self, block_cache_bytes: usize) -> Self {
-        Self { block_cache_bytes, ..self }
-    }
-
-    /// With a write buffer of another size.
-    #[must_use]
-    pub fn with_write_buffer_bytes(self, write_buffer_bytes: usize) -> Self {
-        Self { write_buffer_bytes, ..self }
-    }
-}
 
 /// A store over RocksDB. Clones are the same store; the directory is freed when the last clone, checkpoint and
 /// install is gone.
 #[derive(Clone)]
 pub struct RocksKv {
     shared: Arc<Shared>,
-}
-
-/// What store and installs share.
-pub(crate) struct Shared {
-    // Declared before the directory, so that RocksDB is closed before the lock is released.
-    present: RwLock<Arc<Generation>>,
-    options: Options,
-    checkpoints: AtomicU64,
-    swap: Mutex<()>,
-    failure: OnceLock<KvError>,
-    directory: Directory,
 }
 
 impl RocksKv {
@@ -125,14 +67,7 @@ impl RocksKv {
     }
 
     fn of(directory: Directory, generation: Generation, options: Options) -> Self {
-        let shared = Shared {
-            present: RwLock::new(Arc::new(generation)),
-            options,
-            checkpoints: AtomicU64::new(0),
-            swap: Mutex::new(()),
-            failure: OnceLock::new(),
-            directory,
-        };
+        let shared = Shared::new(directory, generation, options);
         Self { shared: Arc::new(shared) }
     }
 
@@ -154,60 +89,6 @@ fn create(directory: &Directory, number: u64, options: &Options) -> Result<Gener
     crash::point("kv.10");
     directory.point_at(Pointer::At(number))?;
     Ok(generation)
-}
-
-impl Shared {
-    pub(crate) fn directory(&self) -> &Directory {
-        &self.directory
-    }
-
-    /// The generation that holds the content now. It stays readable for its users when it is replaced.
-    fn present(&self) -> Arc<Generation> {
-        Arc::clone(&self.present.read().unwrap_or_else(PoisonError::into_inner))
-    }
-
-    /// Runs a step that changes content or durability, on a generation that is not replaced meanwhile. Its first
-    /// failure ends the store for this process: what is durable is then known only after recovery.
-    fn change<T>(&self, step: impl FnOnce(&Generation) -> Result<T, KvError>) -> Result<T, KvError> {
-        if let Some(error) = self.failure.get() {
-            return Err(error.clone());
-        }
-        let present = self.present.read().unwrap_or_else(PoisonError::into_inner);
-        step(&present).inspect_err(|error| self.end(error))
-    }
-
-    /// Ends the store for this process; a later failure than the first changes nothing.
-    fn end(&self, error: &KvError) {
-        let _ = self.failure.set(error.clone());
-    }
-
-    /// [`Shared::present`], unless the store has ended.
-    fn readable(&self) -> Result<Arc<Generation>, KvError> {
-        match self.failure.get() {
-            Some(error) => Err(error.clone()),
-            None => Ok(self.present()),
-        }
-    }
-
-    /// Makes the verified files in `incoming` the content.
-    pub(crate) fn replace(&self, incoming: &Path) -> Result<(), KvError> {
-        let _swap: MutexGuard<'_, ()> = self.swap.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(error) = self.failure.get() {
-            return Err(error.clone());
-        }
-        let number = self.present().number() + 1;
-        let path = self.directory.adopt(incoming, number).map_err(failed("installing a checkpoint"))?;
-        // Opened before it is pointed at: files that RocksDB refuses leave the old content in place.
-        let next = Generation::open(path, number, &self.options, Expect::Existing)?;
-        let mut present = self.present.write().unwrap_or_else(PoisonError::into_inner);
-        // CRASH(kv.11): the pointer decides between old and new content. No writer is between: they hold the lock shared.
-        // When that fails it is unknown whether it moved, so nothing may be written to either side.
-        crash::point("kv.11");
-        self.directory.point_at(Pointer::At(number)).inspect_err(|error| self.end(error))?;
-        present.retire();
-        *present = Arc::new(next);
-        Ok(())
-    }
 }
 
 impl Kv for RocksKv {
@@ -245,7 +126,7 @@ impl Kv for RocksKv {
     }
 
     fn write(&self, batch: Batch, durability: Durability) -> Result<(), KvError> {
-        let journal = self.shared.options.journal;
+        let journal = self.shared.journal();
         self.shared.change(|present| {
             let batch = translate(batch);
             // An empty batch with a sync still promises everything before it, which RocksDB does not.
@@ -268,12 +149,11 @@ impl Kv for RocksKv {
     }
 
     fn flush(&self) -> Result<(), KvError> {
-        self.shared.change(|present| flush(present, self.shared.options.journal))
+        self.shared.change(|present| flush(present, self.shared.journal()))
     }
 
     fn freeze(&self) -> Result<Frozen, KvError> {
-        let number = self.shared.checkpoints.fetch_add(1, Ordering::Relaxed);
-        let path = self.shared.directory.checkpoint(number);
+        let path = self.shared.next_checkpoint_path();
         let present = self.shared.readable()?;
         // The checkpoint flushes by itself; said here because without a journal its completeness depends on it.
         let flushed = present.db().flush().map_err(failed("creating a checkpoint"));

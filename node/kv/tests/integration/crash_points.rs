@@ -20,11 +20,12 @@ const BEFORE: u64 = 5;
 /// And after it, had it lived.
 const AFTER: u64 = 13;
 
-const SOURCES: [&str; 5] = [
+const SOURCES: [&str; 6] = [
     include_str!("../../src/checkpoint.rs"),
     include_str!("../../src/directory.rs"),
     include_str!("../../src/generation.rs"),
     include_str!("../../src/install.rs"),
+    include_str!("../../src/shared.rs"),
     include_str!("../../src/store.rs"),
 ];
 
