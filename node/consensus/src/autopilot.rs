@@ -28,9 +28,9 @@ use pacsvault_ports::{
 };
 
 use crate::{
-    facade::Inner,
     gate::understood,
     leadership::{Patience, Seat, successor, tempted},
+    local_replica::Inner,
     replica::{Follows, Seen},
     types::{Member, Types, node_of},
     voters::{Candidate, Health, plan},

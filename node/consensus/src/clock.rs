@@ -18,13 +18,13 @@ use std::{
 use pacsvault_model::ids::WallMillis;
 use pacsvault_ports::env::MonoTime;
 
-use crate::{replica::ClockOffset, types::node_of};
+use crate::{
+    replica::{ASTRAY_MILLIS, ClockOffset},
+    types::node_of,
+};
 
 /// How long a clock is believed to go on as it was told: 50 heartbeats.
 pub(crate) const FRESH: Duration = Duration::from_secs(10);
-/// By how much a clock may differ from the others before an operator must act, and another node should lead: far more than any
-/// network delays an answer, far less than the window for writes.
-pub(crate) const ASTRAY_MILLIS: u64 = 10_000;
 /// By how much the catalog's time may be ahead of the clocks before an operator must know: writers with right clocks are refused
 /// when it is a day.
 pub(crate) const AHEAD_MILLIS: u64 = 3_600_000;

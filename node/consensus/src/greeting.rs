@@ -31,7 +31,7 @@ use pacsvault_model::layout::NodeState;
 use pacsvault_ports::peer::{GetStatus, Target};
 
 use crate::{
-    facade::Inner,
+    local_replica::Inner,
     types::{StoredMembership, Vote, node_of},
 };
 

@@ -12,19 +12,11 @@ use std::{
 };
 
 use bytes::Bytes;
-use futures::{
-    Stream, TryStreamExt,
-    future::{Either, join_all, select},
-};
+use futures::future::join_all;
 use openraft::{
-    AsyncRuntime, OptionalSend, Snapshot,
-    base::{BoxFuture, BoxStream},
-    errors::{RPCError, ReplicationClosed, StreamingError, Unreachable},
-    network::{Backoff, RPCOption, RaftNetworkFactory, RaftNetworkV2},
-    raft::{
-        AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult, TransferLeaderRequest,
-        TransferLeaderResponse, VoteRequest, VoteResponse,
-    },
+    AsyncRuntime,
+    base::BoxFuture,
+    raft::{AppendEntriesRequest, AppendEntriesResponse},
 };
 use pacsvault_model::{
     ids::{ClusterId, NodeId, WallMillis},
@@ -41,12 +33,11 @@ use crate::{
     holds::Holds,
     identity::{Identity, Standing},
     log_store::LogStore,
-    messages::{Answer, Answered, Append, Ask, AskVote, Envelope, Greet, Hold, Nodes, Offer, Offered, Transfer},
-    replicate::{last_of, replicate},
+    messages::{Answer, Answered, Append, Ask, Envelope, Greet, Hold, Nodes, Offer, Offered},
     rows::{LogIdRow, RowError, VoteRow, member_row, membership_row, read, stored},
     snapshot::Checkpoints,
-    state::{SnapshotData, State},
-    types::{CommittedLeaderId, LogId, Member, SnapshotMeta, StoredMembership, Types, Vote, node_of},
+    state::State,
+    types::{LogId, Member, SnapshotMeta, StoredMembership, Types, Vote, node_of},
 };
 
 /// Between two offers of a snapshot that is being fetched.
@@ -438,43 +429,20 @@ impl Net {
     }
 }
 
-fn garbled(what: &str) -> RequestError {
+pub(crate) fn garbled(what: &str) -> RequestError {
     RequestError::new(Class::Bug, ErrorCode::InvalidRaftMessage, format!("invalid response to a Raft message: {what}"))
 }
 
-fn unreadable(error: RowError) -> RequestError {
+pub(crate) fn unreadable(error: RowError) -> RequestError {
     garbled(&error.to_string())
 }
-
-fn unreachable<R: AsyncRuntime>(fault: &RequestError) -> Unreachable<Types<R>> {
-    Unreachable::new(fault)
-}
-
-fn rpc_error<R: AsyncRuntime>(fault: RequestError) -> RPCError<Types<R>> {
-    RPCError::Unreachable(unreachable(&fault))
-}
-
-/// Makes a [`Client`] per node.
-pub(crate) struct Factory(pub(crate) Arc<Net>);
-
-impl<R: AsyncRuntime> RaftNetworkFactory<Types<R>> for Factory {
-    type Network = Client;
-
-    async fn new_client(&mut self, target: u64, node: &Member) -> Client {
-        Client { net: self.0.clone(), to: target, member: node.clone() }
-    }
-}
-
-/// Answers to a stream of appends.
-type Streaming<'s, R> =
-    BoxFuture<'s, Result<BoxStream<'s, Result<StreamAppendResult<Types<R>>, RPCError<Types<R>>>>, RPCError<Types<R>>>>;
 
 /// Calls one node.
 #[derive(Clone)]
 pub(crate) struct Client {
     pub(crate) net: Arc<Net>,
     pub(crate) to: u64,
-    member: Member,
+    pub(crate) member: Member,
 }
 
 impl Client {
@@ -531,7 +499,7 @@ impl Client {
         }
     }
 
-    async fn ask(&self, ask: Ask, deadline: Duration) -> Result<Answered, RequestError> {
+    pub(crate) async fn ask(&self, ask: Ask, deadline: Duration) -> Result<Answered, RequestError> {
         self.net.ask(self.to, &self.member, ask, deadline).await
     }
 
@@ -547,7 +515,7 @@ impl Client {
     }
 
     /// Offers a snapshot until the receiver has installed it.
-    async fn transmit(&self, vote: Vote, least: Option<LogId>, ttl: Duration) -> Result<Vote, RequestError> {
+    pub(crate) async fn transmit(&self, vote: Vote, least: Option<LogId>, ttl: Duration) -> Result<Vote, RequestError> {
         let (id, meta) = self.net.checkpoints.offer(least).await?;
         if meta.last_log_id.is_some_and(|last| last.leader_id.term > vote.leader_id.term) {
             return Err(RequestError::new(
@@ -595,76 +563,7 @@ impl Client {
     }
 }
 
-impl<R: AsyncRuntime> RaftNetworkV2<Types<R>> for Client {
-    type SnapshotData = SnapshotData;
-
-    async fn append_entries(
-        &mut self,
-        rpc: AppendEntriesRequest<Types<R>>,
-        option: RPCOption,
-    ) -> Result<AppendEntriesResponse<Types<R>>, RPCError<Types<R>>> {
-        let answer = self.append(&rpc, option.hard_ttl()).await;
-        answer.inspect(|answer| self.note_held(&rpc, answer)).map_err(rpc_error)
-    }
-
-    fn stream_append<'s, S>(&'s mut self, input: S, option: RPCOption) -> Streaming<'s, R>
-    where
-        S: Stream<Item = AppendEntriesRequest<Types<R>>> + OptionalSend + Unpin + 'static,
-    {
-        let answers: BoxStream<'s, _> = Box::pin(replicate(self.clone(), input, option.hard_ttl()).map_err(rpc_error));
-        Box::pin(std::future::ready(Ok(answers)))
-    }
-
-    async fn vote(
-        &mut self,
-        rpc: VoteRequest<Types<R>>,
-        option: RPCOption,
-    ) -> Result<VoteResponse<Types<R>>, RPCError<Types<R>>> {
-        match self.ask(Ask::Vote(AskVote::new(&rpc)), option.hard_ttl()).await.map_err(rpc_error)? {
-            Answered::Voted(row) => row.response().map_err(|error| rpc_error(unreadable(error))),
-            _ => Err(rpc_error(garbled("unexpected response type"))),
-        }
-    }
-
-    async fn pre_vote(
-        &mut self,
-        rpc: VoteRequest<Types<R>>,
-        option: RPCOption,
-    ) -> Result<VoteResponse<Types<R>>, RPCError<Types<R>>> {
-        match self.ask(Ask::PreVote(AskVote::new(&rpc)), option.hard_ttl()).await.map_err(rpc_error)? {
-            Answered::Voted(row) => row.response().map_err(|error| rpc_error(unreadable(error))),
-            _ => Err(rpc_error(garbled("unexpected response type"))),
-        }
-    }
-
-    async fn full_snapshot(
-        &mut self,
-        vote: Vote,
-        snapshot: Snapshot<CommittedLeaderId, u64, Member, SnapshotData>,
-        cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
-        option: RPCOption,
-    ) -> Result<SnapshotResponse<Types<R>>, StreamingError<Types<R>>> {
-        let transmit = self.transmit(vote, snapshot.meta.last_log_id, option.hard_ttl());
-        match select(Box::pin(cancel), Box::pin(transmit)).await {
-            Either::Left((closed, _)) => Err(StreamingError::Closed(closed)),
-            Either::Right((Ok(vote), _)) => Ok(SnapshotResponse::new(vote)),
-            Either::Right((Err(fault), _)) => Err(StreamingError::Unreachable(unreachable(&fault))),
-        }
-    }
-
-    async fn transfer_leader(
-        &mut self,
-        req: TransferLeaderRequest<Types<R>>,
-        option: RPCOption,
-    ) -> Result<TransferLeaderResponse<Types<R>>, RPCError<Types<R>>> {
-        match self.ask(Ask::Transfer(Transfer::new(&req)), option.hard_ttl()).await.map_err(rpc_error)? {
-            Answered::Transferred(row) => row.response().map_err(|error| rpc_error(unreadable(error))),
-            _ => Err(rpc_error(garbled("unexpected response type"))),
-        }
-    }
-
-    fn backoff(&self) -> Option<Backoff> {
-        let pauses = [50_u64, 100, 200, 400].into_iter().chain(std::iter::repeat(800));
-        Some(Backoff::new(pauses.map(Duration::from_millis)))
-    }
+/// Where a log ends that has taken `append`.
+pub(crate) fn last_of<R: AsyncRuntime>(append: &AppendEntriesRequest<Types<R>>) -> Option<LogId> {
+    append.entries.last().map(|entry| entry.log_id).or(append.prev_log_id)
 }

@@ -12,7 +12,10 @@ use pacsvault_ports::{
     peer::Target,
 };
 
-use crate::{snapshot::PIECE_BYTES_MAX, types::Member};
+use crate::types::Member;
+
+/// The maximum size of one piece of a snapshot. 1 MiB fits within every message limit.
+pub(crate) const PIECE_BYTES_MAX: u32 = 1 << 20;
 
 /// Why consensus could not start or had to stop.
 #[derive(Debug, Clone, thiserror::Error)]

@@ -21,6 +21,10 @@ use pacsvault_ports::{
     peer::{Freshness, RequestError},
 };
 
+/// By how much a clock may differ from the others before an operator must act, and another node should lead: far more than any
+/// network delays an answer, far less than the window for writes.
+pub(crate) const ASTRAY_MILLIS: u64 = 10_000;
+
 /// [`Status::fatal`] of a replica that was set back and has been invited anew: it begins anew when its process does.
 pub(crate) const BEGINS_ANEW: &str = "it was rolled back and must restart with an empty Raft log to rejoin the cluster";
 
@@ -107,7 +111,7 @@ pub struct ClockOffset {
 impl ClockOffset {
     /// True when an operator must set a clock: this one, or, when too few agree, one of those that differ.
     pub fn is_astray(&self) -> bool {
-        !self.agreed || self.ahead_ms.unsigned_abs() > crate::clock::ASTRAY_MILLIS
+        !self.agreed || self.ahead_ms.unsigned_abs() > ASTRAY_MILLIS
     }
 }
 

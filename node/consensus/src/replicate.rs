@@ -26,7 +26,7 @@ use pacsvault_ports::{env::MonoTime, peer::RequestError};
 
 use crate::{
     followers::Waiter,
-    network::Client,
+    network::{Client, last_of},
     types::{Entry, LogId, Types},
 };
 
@@ -91,11 +91,6 @@ pub(crate) fn replicate<R: AsyncRuntime>(
         let answer = answer.map(|answer| answer.into_stream_result(append.prev_log_id, last_of(&append)));
         Some((answer, goes_on.then_some(pipeline)))
     }))
-}
-
-/// Where a log ends that has taken `append`.
-pub(crate) fn last_of<R: AsyncRuntime>(append: &Append<R>) -> Option<LogId> {
-    append.entries.last().map(|entry| entry.log_id).or(append.prev_log_id)
 }
 
 fn bytes_of(entry: &Entry) -> usize {
@@ -275,7 +270,7 @@ mod tests {
     use crate::{
         autopilot::tests::replica_with,
         messages::{self, Answered, Appended, Ask, Envelope},
-        network::Factory,
+        raft_network::Factory,
         rows::{read, stored},
         types::{Member, Vote, log_id},
     };

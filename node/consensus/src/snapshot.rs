@@ -25,6 +25,7 @@ use pacsvault_ports::{
 };
 
 use crate::{
+    options::PIECE_BYTES_MAX,
     state::{SnapshotData, State},
     types::{LogId, SnapshotMeta},
 };
@@ -33,8 +34,6 @@ use crate::{
 pub const HELD_MAX: usize = 2;
 /// How long a checkpoint is held after its last use.
 pub const IDLE_MAX: Duration = Duration::from_secs(120);
-/// Most bytes of one piece: 1 MiB fits every message limit.
-pub const PIECE_BYTES_MAX: u32 = 1 << 20;
 /// Pieces asked for at once: 8 MiB in flight fill 80 ms at 100 MB/s.
 pub const PIECES_IN_FLIGHT: usize = 8;
 /// Deadline of one piece.

@@ -9,7 +9,7 @@ use futures::future::{Either, select};
 use openraft::{AsyncRuntime, ServerState, async_runtime::watch::WatchReceiver};
 use pacsvault_ports::env::tick;
 
-use crate::facade::Inner;
+use crate::local_replica::Inner;
 
 /// Runs until the replica is stopped or dropped.
 pub(crate) async fn run<R: AsyncRuntime>(replica: Weak<Inner<R>>) {
