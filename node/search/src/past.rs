@@ -6,7 +6,7 @@
 use std::{
     fs,
     path::PathBuf,
-    sync::{Arc, PoisonError},
+    sync::{Arc, Mutex, PoisonError},
     time::Duration,
 };
 
@@ -19,9 +19,9 @@ use pacsvault_model::{
     },
     ids::{Tenant, WallMillis},
 };
+use pacsvault_ports::env::SharedEnv;
 
 use crate::{
-    SearchDatabase,
     database::Database,
     follow::{STUDIES_AT_ONCE, study_rows},
 };
@@ -49,17 +49,30 @@ impl Drop for Scratch {
     }
 }
 
-impl SearchDatabase {
+/// Holds the most recently used point-in-time copy of the database.
+pub(crate) struct PastCache {
+    env: SharedEnv,
+    /// The directory in which copies are created.
+    dir: PathBuf,
+    /// The copy, and the time of its last use.
+    latest: Mutex<Option<(Arc<Past>, Duration)>>,
+}
+
+impl PastCache {
+    pub(crate) fn new(env: SharedEnv, dir: PathBuf) -> Self {
+        Self { env, dir, latest: Mutex::default() }
+    }
+
     /// The database as of `time` for `tenant`. `present` must have all that was changed until then. Blocks: for seconds per million
     /// studies, and while the instances of changed studies are read.
-    pub(crate) fn past(
+    pub(crate) fn get(
         &self,
         present: &Database,
         (view, keyring): (&dyn View, &Keyring),
         tenant: &Tenant,
         time: WallMillis,
     ) -> Result<Arc<Past>, String> {
-        let mut kept = self.past.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut kept = self.latest.lock().unwrap_or_else(PoisonError::into_inner);
         let subject = (tenant.clone(), time, govern::state(view).map_err(|error| error.to_string())?.purges);
         let past = match kept.take().filter(|(past, _)| past.subject == subject) {
             Some((past, _)) => past,
@@ -75,8 +88,8 @@ impl SearchDatabase {
     }
 
     /// Drops a copy that nobody has asked for a while.
-    pub(crate) fn forget_past(&self) {
-        if let Ok(mut kept) = self.past.try_lock() {
+    pub(crate) fn evict_idle(&self) {
+        if let Ok(mut kept) = self.latest.try_lock() {
             kept.take_if(|(_, asked)| self.env.now().0.saturating_sub(*asked) > KEPT_FOR);
         }
     }
