@@ -10,7 +10,7 @@
 
 use std::{
     collections::{BTreeSet, VecDeque},
-    sync::Arc,
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
@@ -27,14 +27,14 @@ use pacsvault_model::{
 };
 use pacsvault_ports::{
     BoxFuture,
-    env::MonoTime,
-    peer::{Call, Class, ErrorCode, Reply, Request, RequestError, Target, answer_to},
+    env::{MonoTime, SharedEnv},
+    peer::{Call, Class, ErrorCode, Peer, Reply, Request, RequestError, Target, answer_to},
     trail::Trail,
 };
 
 use crate::{
-    Options,
-    cluster::{Cluster, Known, target_of},
+    cluster_state::{Known, target_of},
+    options::Options,
     repeat::worth_repeating,
 };
 
@@ -60,18 +60,35 @@ pub struct Answer<T> {
     pub doubtful: bool,
 }
 
-impl Cluster {
+/// Sends requests to the catalog, and tracks which nodes serve them.
+pub struct CatalogClient {
+    options: Options,
+    pub env: SharedEnv,
+    pub peer: Arc<dyn Peer>,
+    known: Arc<Mutex<Known>>,
+}
+
+impl CatalogClient {
+    pub fn new(options: Options, env: SharedEnv, peer: Arc<dyn Peer>, known: Arc<Mutex<Known>>) -> Self {
+        Self { options, env, peer, known }
+    }
+
+    /// Locks the cached view of the cluster.
+    pub fn known(&self) -> std::sync::MutexGuard<'_, Known> {
+        self.known.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
+    }
+
     /// Asks nodes until one answers, round after round until the operation deadline.
     pub async fn ask<C: Call>(self: &Arc<Self>, call: C) -> Result<C::Reply, RequestError> {
         Ok(self.ask_told(call).await?.reply)
     }
 
-    /// As [`Cluster::ask`], and says whether another try may have been carried out too.
+    /// As [`CatalogClient::ask`], and says whether another try may have been carried out too.
     pub async fn ask_told<C: Call>(self: &Arc<Self>, call: C) -> Result<Answer<C::Reply>, RequestError> {
         self.ask_either(call.clone(), call).await
     }
 
-    /// As [`Cluster::ask_told`], with `later` instead of `first` once the patience ran out or a replica is behind. Both
+    /// As [`CatalogClient::ask_told`], with `later` instead of `first` once the patience ran out or a replica is behind. Both
     /// ask the same thing, `later` with lower demands.
     pub async fn ask_either<C: Call>(self: &Arc<Self>, first: C, later: C) -> Result<Answer<C::Reply>, RequestError> {
         let (first, later) = (first.request(), later.request());
@@ -82,7 +99,7 @@ impl Cluster {
     async fn ask_any(self: &Arc<Self>, first: &Request, later: &Request) -> Result<Answer<Reply>, RequestError> {
         let began = self.env.now().0;
         let mut asking = Asking {
-            cluster: self,
+            client: self,
             first,
             later,
             end: began + self.options.operation_deadline,
@@ -117,7 +134,7 @@ impl Cluster {
         }
     }
 
-    /// Nodes to put a question of the catalog to, best first: the one that answered last, then [`Cluster::in_order`]. A change
+    /// Nodes to put a question of the catalog to, best first: the one that answered last, then [`CatalogClient::in_order`]. A change
     /// goes to who leads, for anybody else would pass it on; but not one that waits for one node alone, as that may fall silent.
     pub fn targets(&self, request: &Request) -> VecDeque<Target> {
         let known = self.known();
@@ -138,22 +155,9 @@ impl Cluster {
         layout.nodes.values().filter(|node| is_far && node.site == *site).filter(is_well).map(target_of).collect()
     }
 
-    /// Nodes that may coordinate for a client, best first. An endpoint that answered and is no node's own address comes before
-    /// all: it may be a balancer, and the only way.
-    pub async fn hosts(self: &Arc<Self>) -> Vec<Target> {
-        // Without a layout the seeds are all there is.
-        let layout = self.layout().await.ok();
-        let own = |target: &Target| {
-            layout.iter().flat_map(|layout| layout.nodes.values()).any(|node| node.address == target.address)
-        };
-        let known = self.known();
-        let balancer = known.preferred.clone().filter(|target| !own(target));
-        self.in_order(&known, balancer.into_iter().collect(), |node| node.state == NodeState::Up)
-    }
-
     /// `first`, then the nodes that `may` be asked, own site first and suspects last, then the seeds. Whoever did not serve lately
     /// comes after all others, the one that failed longest ago first.
-    fn in_order(&self, known: &Known, first: Vec<Target>, may: impl Fn(&Node) -> bool) -> Vec<Target> {
+    pub fn in_order(&self, known: &Known, first: Vec<Target>, may: impl Fn(&Node) -> bool) -> Vec<Target> {
         let mut targets = first;
         if let Some((layout, _)) = &known.layout {
             let mut nodes: Vec<_> = layout.nodes.values().filter(|node| may(node)).collect();
@@ -213,7 +217,7 @@ impl Cluster {
 
 /// One request on its way.
 struct Asking<'a> {
-    cluster: &'a Arc<Cluster>,
+    client: &'a Arc<CatalogClient>,
     first: &'a Request,
     later: &'a Request,
     /// When the operation deadline is over.
@@ -235,14 +239,14 @@ struct Asking<'a> {
 impl Asking<'_> {
     /// Asks every node once. `None`: none answered, and nobody is waited for any more.
     async fn round(&mut self) -> Result<Option<Answer<Reply>>, RequestError> {
-        let mut targets = self.cluster.targets(self.first);
+        let mut targets = self.client.targets(self.first);
         self.codes.clear();
         self.ask_next(&mut targets)?;
         loop {
             let one_more = self.patience.filter(|_| !targets.is_empty() && self.calls.len() < AT_ONCE_MAX);
             let ended = match one_more {
                 None => self.calls.next().await,
-                Some(patience) => match select(self.calls.next(), self.cluster.env.sleep(patience)).await {
+                Some(patience) => match select(self.calls.next(), self.client.env.sleep(patience)).await {
                     Either::Left((ended, _)) => ended,
                     Either::Right(((), _)) => {
                         pacsvault_model::sometimes!("recovery: one more node asked while the first is silent");
@@ -259,7 +263,7 @@ impl Asking<'_> {
                     if self.doubtful && matches!(reply, Reply::Propose(_)) {
                         pacsvault_model::sometimes!("recovery: unknown outcome settled by asking again");
                     }
-                    self.cluster.note_answer(self.first, target, &self.waiting);
+                    self.client.note_answer(self.first, target, &self.waiting);
                     return Ok(Some(Answer { reply, doubtful: self.in_doubt() }));
                 }
                 Err(fault) => {
@@ -273,20 +277,20 @@ impl Asking<'_> {
     /// Begins a try at the next node, if there is one. It runs on by itself when it is overtaken.
     fn ask_next(&mut self, targets: &mut VecDeque<Target>) -> Result<(), RequestError> {
         let Some(target) = targets.pop_front() else { return Ok(()) };
-        let left = self.end.saturating_sub(self.cluster.env.now().0);
+        let left = self.end.saturating_sub(self.client.env.now().0);
         if left.is_zero() {
             return Err(self.gave_up());
         }
         let request = if self.impatient { self.later } else { self.first };
-        let deadline = self.cluster.options.catalog_deadline.min(left);
-        let call = self.cluster.peer.call(&target, request.clone(), deadline);
+        let deadline = self.client.options.catalog_deadline.min(left);
+        let call = self.client.peer.call(&target, request.clone(), deadline);
         let (done, answer) = oneshot::channel();
-        let (cluster, asked) = (self.cluster.clone(), target.clone());
-        self.cluster.env.spawn(Box::pin(Trail::current().follow(async move {
+        let (client, asked) = (self.client.clone(), target.clone());
+        self.client.env.spawn(Box::pin(Trail::current().follow(async move {
             let result = call.await;
             match &result {
-                Ok(_) => cluster.known().suspects.served(&asked.address),
-                Err(fault) => cluster.note_unserved(&asked, fault),
+                Ok(_) => client.known().suspects.served(&asked.address),
+                Err(fault) => client.note_unserved(&asked, fault),
             }
             // The answer of another may have come first.
             let _ = done.send(result);
@@ -337,7 +341,7 @@ impl Asking<'_> {
     }
 
     fn gave_up(&self) -> RequestError {
-        let (seconds, last) = (self.cluster.options.operation_deadline.as_secs(), &self.last);
+        let (seconds, last) = (self.client.options.operation_deadline.as_secs(), &self.last);
         if self.in_doubt() {
             let text = format!(
                 "the outcome of the request is unknown after {seconds} s: {last}; it is safe to retry with the same \

@@ -30,10 +30,7 @@ use pacsvault_ports::{
     trail::Trail,
 };
 
-use crate::{
-    cluster::{Cluster, target_of},
-    memory::ReadHold,
-};
+use crate::{cluster::Cluster, cluster_state::target_of, memory::ReadHold};
 
 /// What shows that a shard has the right bytes.
 #[derive(Clone, Copy, PartialEq, Eq)]

@@ -17,7 +17,7 @@
 //!
 //! A compressed stripe is fetched from its beginning, and expanded one block at a time as its reader takes them.
 
-use std::{collections::VecDeque, ops::Range, sync::Arc, time::Duration};
+use std::{collections::VecDeque, ops::Range, sync::Arc};
 
 use bytes::Bytes;
 use futures::channel::oneshot;
@@ -27,39 +27,19 @@ use pacsvault_model::{
     ids::{LayoutVersion, StripeIndex},
 };
 use pacsvault_ports::{
-    env::MonoTime,
     peer::{Class, ErrorCode, Freshness, RequestError},
     trail::Trail,
 };
 
 use crate::{
-    cluster::Cluster,
+    cluster::{Cluster, RENEWALS_MAX},
     fetch::{Proof, Span, Unread, Wanted, fetch},
-    lookup::RENEWALS_MAX,
-    memory::{ReadHold, Ticket},
+    memory::{Content, KEPT_FOR, PIECE_BYTES_MAX, ReadHold, Ticket},
     opener::{Opener, frames_of},
 };
 
-/// Longest piece handed out: what a reader that pauses keeps in any case, where it copies pieces as gRPC does.
-const PIECE_BYTES_MAX: usize = 256 << 10;
 /// Smallest part fetched for a slow reader: one piece.
 const PART_BYTES_MIN: u64 = PIECE_BYTES_MAX as u64;
-/// How long fetched content waits for its reader when others need the memory. A stripe in this time is 64 Mbit/s.
-const KEPT_FOR: Duration = Duration::from_secs(2);
-
-/// Fetched content that its reader has not taken yet.
-pub struct Content {
-    /// What is left of each shard, in order.
-    shards: VecDeque<Bytes>,
-    /// Memory of a whole shard as fetched: all of it is there until its last piece is gone.
-    shard_bytes: u64,
-    /// Whether a piece of the first one was handed out.
-    is_begun: bool,
-    /// Memory of the shards, and of the one from which the last piece was.
-    hold: ReadHold,
-    /// When it was there.
-    since: MonoTime,
-}
 
 type Fetched = Result<Ticket<Content>, Unread>;
 
@@ -226,7 +206,7 @@ impl Download {
             }
             return None;
         };
-        self.present = Some((content.park(&self.cluster), began));
+        self.present = Some((content.park(&self.cluster.memory), began));
         Some(piece)
     }
 
@@ -375,7 +355,7 @@ impl Download {
                 Wanted { sealed: &sealed, stripe: part.stripe, range: part.range, proof, work: Arc::new(work) };
             let result = fetch(&cluster, &wanted).await.map(|shards| {
                 let since = cluster.env.now();
-                Content { shards: shards.into(), shard_bytes, is_begun: false, hold, since }.park(&cluster)
+                Content { shards: shards.into(), shard_bytes, is_begun: false, hold, since }.park(&cluster.memory)
             });
             // The reader may be gone.
             let _ = done.send(result);
@@ -409,31 +389,12 @@ impl Part {
     }
 }
 
-impl Content {
-    /// The next piece. Gives back the memory of a shard when a piece of the next one is taken: then its reader has let go of
-    /// the last one of it.
-    fn take_piece(&mut self) -> Option<Bytes> {
-        let mut piece = self.shards.pop_front()?;
-        if !self.is_begun {
-            self.hold.shrink_to((self.shards.len() as u64 + 1) * self.shard_bytes);
-        }
-        self.is_begun = piece.len() > PIECE_BYTES_MAX;
-        if self.is_begun {
-            self.shards.push_front(piece.split_off(PIECE_BYTES_MAX));
-        }
-        Some(piece)
-    }
-
-    /// Leaves it to its reader, who has [`KEPT_FOR`] from when it was fetched.
-    fn park(self, cluster: &Cluster) -> Ticket<Self> {
-        let (kib, until) = (self.hold.kib(), MonoTime(self.since.0 + KEPT_FOR));
-        cluster.memory.content.park(self, kib, until)
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use futures::FutureExt;
+    use pacsvault_ports::env::MonoTime;
 
     use super::*;
     use crate::{memory::Memory, repeat::tests::Patience};

@@ -15,13 +15,14 @@
 //!   An upload that has begun waits for its turn, however long that takes: elsewhere it would begin at its first byte.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, VecDeque},
     pin::pin,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     task::Poll,
     time::Duration,
 };
 
+use bytes::{Bytes, BytesMut};
 use futures::future::{Either, select};
 use metrics::histogram;
 use pacsvault_ports::{
@@ -30,7 +31,10 @@ use pacsvault_ports::{
 };
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::{get::Content, put::Filling};
+/// Longest piece handed out: what a reader that pauses keeps in any case, where it copies pieces as gRPC does.
+pub(crate) const PIECE_BYTES_MAX: usize = 256 << 10;
+/// How long fetched content waits for its reader when others need the memory. A stripe in this time is 64 Mbit/s.
+pub(crate) const KEPT_FOR: Duration = Duration::from_secs(2);
 
 /// Content bytes that the first byte of a stripe makes room for: 1 700 idle uploads at 4+2 (96 KiB each with parity)
 /// fit into five sixteenths of 512 MiB.
@@ -136,6 +140,53 @@ impl<T> Drop for Ticket<T> {
         // Not under the lock: what is dropped gives back its permits, which wakes others.
         let parked = self.parking.slots().parked.remove(&self.number);
         drop(parked);
+    }
+}
+
+/// A begun stripe.
+#[derive(Default)]
+pub struct Filling {
+    pub(crate) content: BytesMut,
+    /// Bytes of content that `hold` is for.
+    pub(crate) room: usize,
+    pub(crate) hold: WriteHold,
+    /// When it began to hold memory, later by all that it waited for more.
+    pub(crate) since: Option<MonoTime>,
+}
+
+/// Fetched content that its reader has not taken yet.
+pub struct Content {
+    /// What is left of each shard, in order.
+    pub(crate) shards: VecDeque<Bytes>,
+    /// Memory of a whole shard as fetched: all of it is there until its last piece is gone.
+    pub(crate) shard_bytes: u64,
+    /// Whether a piece of the first one was handed out.
+    pub(crate) is_begun: bool,
+    /// Memory of the shards, and of the one from which the last piece was.
+    pub(crate) hold: ReadHold,
+    /// When it was there.
+    pub(crate) since: MonoTime,
+}
+
+impl Content {
+    /// The next piece. Gives back the memory of a shard when a piece of the next one is taken: then its reader has let go of
+    /// the last one of it.
+    pub(crate) fn take_piece(&mut self) -> Option<Bytes> {
+        let mut piece = self.shards.pop_front()?;
+        if !self.is_begun {
+            self.hold.shrink_to((self.shards.len() as u64 + 1) * self.shard_bytes);
+        }
+        self.is_begun = piece.len() > PIECE_BYTES_MAX;
+        if self.is_begun {
+            self.shards.push_front(piece.split_off(PIECE_BYTES_MAX));
+        }
+        Some(piece)
+    }
+
+    /// Leaves it to its reader, who has [`KEPT_FOR`] from when it was fetched.
+    pub(crate) fn park(self, memory: &Memory) -> Ticket<Self> {
+        let (kib, until) = (self.hold.kib(), MonoTime(self.since.0 + KEPT_FOR));
+        memory.content.park(self, kib, until)
     }
 }
 

@@ -8,18 +8,17 @@
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use futures::channel::oneshot;
 use pacsvault_keys::Writing;
 use pacsvault_model::{
-    catalog::{Command, CommitRecord, CommittedVersion, Outcome, Rejection, StripeRecord, govern::bucket::Put},
+    catalog::{CommitRecord, StripeRecord, staged::STAGING_VERSION},
     codec::Coder,
     encryption::Encryption,
     ids::{Digest, ProfileName, StripeIndex, WriteId},
-    layout::{Layout, Profile, profile::Code, survival::covers},
+    layout::{Layout, Profile, profile::Code},
     limits::{MEDIA_TYPE_BYTES_MAX, STRIPES_MAX},
     shard::{Label, ObjectLabel},
-    wire::v1,
 };
 use pacsvault_ports::{
     env::{MonoTime, blocking},
@@ -28,13 +27,16 @@ use pacsvault_ports::{
 };
 
 use crate::{
-    Coordinator, PutHeader, Stored,
-    ask::in_doubt,
+    cluster::Cluster,
+    commit::{Committer, Stored},
     form::{Form, Source},
-    memory::{Step, Ticket, WriteHold, room_for},
-    rejected,
+    memory::{Filling, Step, Ticket, room_for},
+    request::PutHeader,
     stripe::{self, Demand, Prepared, Written},
 };
+
+/// A longer stripe needs more time for its bytes than for a round trip.
+const STAGED_BYTES_MAX: u64 = 4 << 20;
 
 /// Stripes up to this size are encoded inline: 256 KiB takes about 0.2 ms, less than a hand-over to another thread.
 const INLINE_BYTES_MAX: usize = 1 << 20;
@@ -43,21 +45,8 @@ const INLINE_BYTES_MAX: usize = 1 << 20;
 const SILENT_FOR: Duration = Duration::from_secs(5);
 /// So may one that needs longer for a stripe: slower than 2 Mbit/s.
 const STRIPE_WITHIN: Duration = Duration::from_secs(60);
-/// The cluster's time follows the clocks of its machines within so long: ten heartbeats.
-const CLOCKS_FOLLOW: Duration = Duration::from_secs(2);
 
 type Persisted = Result<Written, RequestError>;
-
-/// A begun stripe.
-#[derive(Default)]
-pub struct Filling {
-    content: BytesMut,
-    /// Bytes of content that `hold` is for.
-    room: usize,
-    hold: WriteHold,
-    /// When it began to hold memory, later by all that it waited for more.
-    since: Option<MonoTime>,
-}
 
 /// All that was decided before the first byte.
 #[derive(Clone)]
@@ -69,7 +58,7 @@ struct Plan {
 
 /// A write in progress.
 pub struct Upload {
-    coordinator: Coordinator,
+    committer: Committer,
     header: PutHeader,
     instance: WriteId,
     /// Where it comes from another encoding.
@@ -90,9 +79,9 @@ pub struct Upload {
 }
 
 impl Upload {
-    pub(crate) fn new(coordinator: Coordinator, header: PutHeader, instance: WriteId) -> Self {
+    pub(crate) fn new(committer: Committer, header: PutHeader, instance: WriteId) -> Self {
         Self {
-            coordinator,
+            committer,
             header,
             instance,
             copied: None,
@@ -110,7 +99,7 @@ impl Upload {
     }
 
     /// Gives what is stored another encoding.
-    pub(crate) fn again(coordinator: Coordinator, source: Source, profile: ProfileName, instance: WriteId) -> Self {
+    pub(crate) fn again(committer: Committer, source: Source, profile: ProfileName, instance: WriteId) -> Self {
         let (old, size_bytes, digest) = match &source {
             Source::Stored(old) => (old, old.commit.stripes.iter().map(|stripe| stripe.stripe_bytes).sum(), None),
             Source::Opened { old, digest, .. } => (old, old.commit.size_bytes, Some(*digest)),
@@ -119,7 +108,7 @@ impl Upload {
         header.profile = Some(profile);
         header.strict = true;
         (header.declared_size_bytes, header.declared_digest) = (Some(size_bytes), digest);
-        Self { copied: Some(source), ..Self::new(coordinator, header, instance) }
+        Self { copied: Some(source), ..Self::new(committer, header, instance) }
     }
 
     /// The attempt's id.
@@ -143,7 +132,7 @@ impl Upload {
         if self.filling.hold.is_empty() {
             return;
         }
-        let cluster = &self.coordinator.cluster;
+        let cluster = &self.committer.cluster;
         let now = cluster.env.now();
         let since = *self.filling.since.get_or_insert(now);
         let until = MonoTime((now.0 + SILENT_FOR).min(since.0 + STRIPE_WITHIN));
@@ -171,7 +160,7 @@ impl Upload {
             return Err(RequestError::new(Class::Reject, ErrorCode::SizeMismatch, text));
         }
         let Plan { profile, form, .. } = self.plan().await?;
-        let (code, stored_max) = (profile.code, self.coordinator.cluster.options.stripe_bytes);
+        let (code, stored_max) = (profile.code, self.committer.cluster.options.stripe_bytes);
         while !bytes.is_empty() {
             if self.filling.content.len() == form.cut(self.next_stripe, stored_max) {
                 let full = std::mem::take(&mut self.filling.content).freeze();
@@ -220,7 +209,7 @@ impl Upload {
         let coded = |content: usize| content as u64 * (data + data.max(parity)) / data + 1;
         let is_first = self.next_stripe == 0 && self.filling.hold.is_empty();
         let step = Step { to_bytes: coded(content), full_bytes: coded(most), is_first };
-        let cluster = &self.coordinator.cluster;
+        let cluster = &self.committer.cluster;
         let began = cluster.env.now();
         cluster.memory.grow(cluster.env.as_ref(), &mut self.filling.hold, &step).await?;
         if let Some(since) = &mut self.filling.since {
@@ -240,15 +229,15 @@ impl Upload {
             && self.header.bucket.is_none()
             && let Some(placed) = self.placed.take()
             && let Ok(stripe) = placed.await
-            && let layout = self.coordinator.cluster.layout().await?
-            && let Some(expected) = self.coordinator.cluster.worth_staging(&layout, stripe)
+            && let layout = self.committer.cluster.layout().await?
+            && let Some(expected) = worth_staging(&self.committer.cluster, &layout, stripe)
             && let Some(only) = self.in_flight.pop_front()
         {
             let seal = self.seal_of(vec![expected.stripe.clone()], &layout).await?;
-            return self.coordinator.stage(seal, &layout, expected, written(only)).await;
+            return self.committer.stage(seal, &layout, expected, written(only)).await;
         }
         let (seal, layout) = self.durable().await?;
-        self.coordinator.seal(seal, self.header.bucket, &layout).await
+        self.committer.seal(seal, self.header.bucket, &layout).await
     }
 
     /// Ends the content and waits for every stripe: all is durable as [`Upload::finish`] demands it, and nothing of it
@@ -306,7 +295,7 @@ impl Upload {
         while !self.in_flight.is_empty() {
             self.await_oldest().await?;
         }
-        let (stripes, layout) = (std::mem::take(&mut self.sealed_stripes), self.coordinator.cluster.layout().await?);
+        let (stripes, layout) = (std::mem::take(&mut self.sealed_stripes), self.committer.cluster.layout().await?);
         Ok((self.seal_of(stripes, &layout).await?, layout))
     }
 
@@ -327,7 +316,7 @@ impl Upload {
             media_type: self.header.media_type.clone(),
             encryption,
             strict: self.header.strict,
-            coordinator: self.coordinator.signer.name(),
+            coordinator: self.committer.signer_name(),
         })
     }
 
@@ -340,10 +329,10 @@ impl Upload {
             let text = format!("the media type is longer than {MEDIA_TYPE_BYTES_MAX} bytes; nothing was stored");
             return Err(RequestError::new(Class::Reject, ErrorCode::InvalidArgument, text));
         }
-        let mut layout = self.coordinator.cluster.layout().await?;
+        let mut layout = self.committer.cluster.layout().await?;
         if self.header.profile.as_ref().is_some_and(|name| !layout.profiles.contains_key(name)) {
             // It may have been set a moment ago.
-            layout = self.coordinator.cluster.true_layout().await?;
+            layout = self.committer.cluster.true_layout().await?;
         }
         let name = self.header.profile.as_ref().unwrap_or(&layout.default_profile);
         let profile = layout.profiles.get(name).cloned().ok_or_else(|| {
@@ -354,7 +343,7 @@ impl Upload {
                 format!("profile {name} does not exist; available profiles: {}", known.join(", ")),
             )
         })?;
-        let cluster = &self.coordinator.cluster;
+        let cluster = &self.committer.cluster;
         let form = match &self.copied {
             None => Form::Content(Arc::new(self.encrypting()?)),
             Some(source) => source.form(cluster),
@@ -366,7 +355,7 @@ impl Upload {
 
     /// A new key for this attempt.
     fn encrypting(&self) -> Result<Writing, RequestError> {
-        let (env, keys) = (&self.coordinator.cluster.env, &self.coordinator.cluster.options.keys);
+        let (env, keys) = (&self.committer.cluster.env, &self.committer.cluster.options.keys);
         let mut random = [0; 32];
         random.chunks_mut(8).for_each(|part| part.copy_from_slice(&env.random().to_be_bytes()));
         let of = (&self.header.key, self.instance);
@@ -381,7 +370,7 @@ impl Upload {
             return Err(RequestError::new(Class::Reject, ErrorCode::ObjectTooLarge, text));
         }
         let Plan { profile, coder, form, .. } = self.plan().await?;
-        let window = self.coordinator.cluster.window();
+        let window = self.committer.cluster.window();
         while self.in_flight.len() >= window {
             self.await_oldest().await?;
         }
@@ -392,15 +381,15 @@ impl Upload {
             size_bytes: form.size_bytes(self.size_bytes),
             profile: profile.clone(),
             media_type: self.header.media_type.clone(),
-            coordinator: self.coordinator.signer.name(),
+            coordinator: self.committer.signer_name(),
         });
         let prepared = self.prepare(coder, stripe, (form, whole), content).await?;
         let (done, persisted) = oneshot::channel();
         let (tell, placed) = oneshot::channel();
         self.placed = Some(placed);
-        let cluster = self.coordinator.cluster.clone();
+        let cluster = self.committer.cluster.clone();
         let strict = self.header.strict;
-        self.coordinator.cluster.env.spawn(Box::pin(Trail::current().follow(async move {
+        self.committer.cluster.env.spawn(Box::pin(Trail::current().follow(async move {
             let result = stripe::persist(&cluster, prepared, &Demand { profile: &profile, strict }, &hold, tell).await;
             drop(hold);
             // An abandoned upload leaves orphans, which the sweeper collects.
@@ -438,7 +427,7 @@ impl Upload {
                     "this process is shutting down; retry through another node or gateway",
                 )
             };
-            blocking(self.coordinator.cluster.env.as_ref(), work).await.ok_or_else(stopping)?
+            blocking(self.committer.cluster.env.as_ref(), work).await.ok_or_else(stopping)?
         };
         self.hasher = hasher;
         let (prepared, described) = prepared?;
@@ -485,91 +474,14 @@ impl Whole {
     }
 }
 
-/// Whether the record says that it survives the least that its profile asks of any write.
-fn keeps_floor(sealed: &CommittedVersion, layout: &Layout) -> bool {
-    layout
-        .profiles
-        .get(&sealed.commit.profile)
-        .is_some_and(|profile| covers(&sealed.durability, &profile.minimum_durability))
-}
-
-impl Coordinator {
-    pub(crate) async fn seal(
-        &self,
-        seal: CommitRecord,
-        bucket: Option<v1::PutOptions>,
-        layout: &Layout,
-    ) -> Result<Stored, RequestError> {
-        let strict = seal.strict;
-        let command = match bucket {
-            Some(options) => Command::Put(Box::new(Put { seal, options })),
-            None => Command::Commit(Box::new(seal)),
-        };
-        match self.propose_seal(command).await? {
-            Some(Outcome::Sealed { sealed, .. }) if sealed.deleted.is_some() => {
-                let text = format!(
-                    "{} was stored by this write but has since been deleted; start a new write to store it again",
-                    sealed.commit.key
-                );
-                Err(RequestError::new(Class::Reject, ErrorCode::WriteDeleted, text))
-            }
-            // Sealed by an earlier try of this attempt; since then shards were lost, or brought together while sites were away.
-            Some(Outcome::Sealed { sealed, first: false })
-                if (strict && sealed.degraded) || !keeps_floor(&sealed, layout) =>
-            {
-                pacsvault_model::sometimes!("recovery: repeated write worth too little by now");
-                let text = format!(
-                    "{} is stored but does not currently have the required redundancy; retry the write",
-                    sealed.commit.key
-                );
-                Err(RequestError::new(Class::Unknown, ErrorCode::DurabilityUnconfirmed, text))
-            }
-            Some(Outcome::Sealed { sealed, first }) => {
-                if !first {
-                    pacsvault_model::sometimes!("recovery: write answered with an earlier record");
-                }
-                self.acknowledge(*sealed, first, layout)
-            }
-            Some(Outcome::Rejected(rejection)) => {
-                // The catalog knows better than the cached layout: see it before the next try.
-                let _ = self.cluster.refresh_layout().await;
-                Err(rejected(&rejection))
-            }
-            _ => Err(in_doubt(&RequestError::new(
-                Class::Bug,
-                ErrorCode::Internal,
-                "internal error: unexpected response to a commit",
-            ))),
-        }
+/// What must become of the only stripe of a write to be acknowledged by its stage; `None` where that would not pay.
+fn worth_staging(cluster: &Cluster, layout: &Layout, stripe: StripeRecord) -> Option<Written> {
+    let known = cluster.known();
+    let nodes = stripe.placement.iter().filter_map(|volume| Some(layout.node_of(*volume)?.id));
+    let pays = stripe.stripe_bytes <= STAGED_BYTES_MAX && known.distances.spread(nodes) >= cluster.options.stage_beyond;
+    if !pays || layout.format < STAGING_VERSION {
+        return None;
     }
-
-    /// The receipt of a write whose shards are durable, and whose seal the log has accepted.
-    pub(crate) fn acknowledge(
-        &self,
-        sealed: CommittedVersion,
-        first: bool,
-        layout: &Layout,
-    ) -> Result<Stored, RequestError> {
-        self.cluster.wrote(&sealed.commit.key, sealed.index);
-        // It is stored, whether or not that can be proven.
-        let details = self.details(&sealed).map_err(|fault| in_doubt(&fault))?;
-        let sealed = CommittedVersion { details: Some(details), ..sealed };
-        let (receipt, signed) = self.sign(&sealed, layout).map_err(|fault| in_doubt(&fault))?;
-        Ok(Stored { sealed, receipt, signed, first })
-    }
-
-    /// What the catalog says to `seal`. An attempt from the future is proposed again for a while: when all clocks were set, or
-    /// all machines slept, the cluster's time follows within a few heartbeats.
-    async fn propose_seal(&self, seal: Command) -> Result<Option<Outcome>, RequestError> {
-        let env = &self.cluster.env;
-        let began = env.now().0;
-        loop {
-            let outcome = self.propose(vec![seal.clone()]).await?.into_iter().next();
-            let ahead = matches!(outcome, Some(Outcome::Rejected(Rejection::ClockAhead { .. })));
-            if !ahead || env.now().0.saturating_sub(began) >= CLOCKS_FOLLOW {
-                return Ok(outcome);
-            }
-            env.sleep(CLOCKS_FOLLOW / 8).await;
-        }
-    }
+    let epochs = stripe.placement.iter().map(|volume| known.epochs.get(volume).copied()).collect::<Option<_>>()?;
+    Some(Written { stripe, epochs })
 }

@@ -12,7 +12,7 @@ use pacsvault_model::{
 };
 use pacsvault_ports::peer::RequestError;
 
-use crate::Coordinator;
+use crate::coordinator::Coordinator;
 
 /// The coordinators of all groups.
 pub struct Router {

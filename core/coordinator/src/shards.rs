@@ -14,7 +14,7 @@ use pacsvault_model::{
 use pacsvault_ports::peer::{Class, ErrorCode, RequestError};
 
 use crate::{
-    Coordinator,
+    cluster::Cluster,
     fetch::{Goal, Proof, Question, gather},
     memory::ReadHold,
 };
@@ -42,56 +42,42 @@ fn check_stripe(sealed: &CommittedVersion, stripe: StripeIndex) -> Result<(), Re
     Err(RequestError::new(Class::Bug, ErrorCode::Internal, format!("{} has no stripe {stripe}", sealed.commit.key)))
 }
 
-impl Coordinator {
-    /// Any `k` whole shards of a stripe with their headers, except those in `exclude`: own site first, slow ones hedged, missing ones replaced.
-    ///
-    /// **Their bytes are not hashed.** Prove what is computed from them, and ask [`Coordinator::read_shard`] for each if that fails.
-    ///
-    /// Waits for memory, so only for callers that hold no other bytes of this coordinator's reads.
-    ///
-    /// # Errors
-    /// `Retry`: fewer than `k` can be read now where the record says that they are.
-    pub async fn read_unproven_shards(
-        &self,
-        sealed: &CommittedVersion,
-        stripe: StripeIndex,
-        exclude: &BTreeSet<ShardIndex>,
-    ) -> Result<Vec<(ShardHeader, Bytes)>, RequestError> {
-        check_stripe(sealed, stripe)?;
-        let code = sealed.commit.code;
-        let shard_bytes = code.shard_bytes(sealed.commit.stripes[stripe.0 as usize].stripe_bytes);
-        let (data, parity) = (code.data() as u64, (code.total() - code.data()) as u64);
-        let hold = self.cluster.read_memory(shard_bytes * (data + parity.min(data))).await?;
-        let (content, work) = hold.split_at(shard_bytes * data);
-        let (content, work) = (Arc::new(content), Arc::new(work));
-        let (data, columns) = ((0..code.data_u8()).collect(), 0..shard_bytes);
-        let goal = Goal { sealed, stripe, data, columns, proof: Proof::Caller, exclude, work };
-        let layout = self.cluster.layout().await?;
-        let parts = gather(&self.cluster, &layout, &goal).await.map_err(|unread| unread.fault)?;
-        Ok(parts.into_iter().map(|part| (part.header, held(part.data, &content))).collect())
-    }
+/// Reads any `k` entire shards of a stripe without hashing their data.
+pub(crate) async fn read_unproven_shards(
+    cluster: &Arc<Cluster>,
+    sealed: &CommittedVersion,
+    stripe: StripeIndex,
+    exclude: &BTreeSet<ShardIndex>,
+) -> Result<Vec<(ShardHeader, Bytes)>, RequestError> {
+    check_stripe(sealed, stripe)?;
+    let code = sealed.commit.code;
+    let shard_bytes = code.shard_bytes(sealed.commit.stripes[stripe.0 as usize].stripe_bytes);
+    let (data, parity) = (code.data() as u64, (code.total() - code.data()) as u64);
+    let hold = cluster.read_memory(shard_bytes * (data + parity.min(data))).await?;
+    let (content, work) = hold.split_at(shard_bytes * data);
+    let (content, work) = (Arc::new(content), Arc::new(work));
+    let (data, columns) = ((0..code.data_u8()).collect(), 0..shard_bytes);
+    let goal = Goal { sealed, stripe, data, columns, proof: Proof::Caller, exclude, work };
+    let layout = cluster.layout().await?;
+    let parts = gather(cluster, &layout, &goal).await.map_err(|unread| unread.fault)?;
+    Ok(parts.into_iter().map(|part| (part.header, held(part.data, &content))).collect())
+}
 
-    /// This very shard from this very volume, whole, with its header.
-    ///
-    /// Waits for memory, so only for callers that hold no other bytes of this coordinator's reads.
-    ///
-    /// # Errors
-    /// As the volume answers; `Corrupt` when what it sent does not prove itself.
-    pub async fn read_shard(
-        &self,
-        sealed: &CommittedVersion,
-        stripe: StripeIndex,
-        shard: ShardIndex,
-        volume: VolumeId,
-    ) -> Result<(ShardHeader, Bytes), RequestError> {
-        check_stripe(sealed, stripe)?;
-        let question = Question::whole(sealed, stripe, shard, volume);
-        let hold = Arc::new(self.cluster.read_memory(question.columns.end).await?);
-        let mut layout = self.cluster.layout().await?;
-        if layout.node_of(volume).is_none() {
-            layout = self.cluster.refresh_layout().await?;
-        }
-        let (header, data) = question.ask(&self.cluster, &layout).await?;
-        Ok((header, held(data, &hold)))
+/// Reads and verifies one entire shard from a specific volume.
+pub(crate) async fn read_shard(
+    cluster: &Arc<Cluster>,
+    sealed: &CommittedVersion,
+    stripe: StripeIndex,
+    shard: ShardIndex,
+    volume: VolumeId,
+) -> Result<(ShardHeader, Bytes), RequestError> {
+    check_stripe(sealed, stripe)?;
+    let question = Question::whole(sealed, stripe, shard, volume);
+    let hold = Arc::new(cluster.read_memory(question.columns.end).await?);
+    let mut layout = cluster.layout().await?;
+    if layout.node_of(volume).is_none() {
+        layout = cluster.refresh_layout().await?;
     }
+    let (header, data) = question.ask(cluster, &layout).await?;
+    Ok((header, held(data, &hold)))
 }

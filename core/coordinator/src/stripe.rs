@@ -27,10 +27,7 @@ use pacsvault_ports::{
     trail::Trail,
 };
 
-use crate::{
-    cluster::{Cluster, target_of},
-    memory::WriteHold,
-};
+use crate::{cluster::Cluster, cluster_state::target_of, memory::WriteHold};
 
 /// Rounds of placing again before a stripe is given up: each round excludes at least one more volume.
 const ROUNDS_MAX: usize = 6;

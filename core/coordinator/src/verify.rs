@@ -10,7 +10,11 @@ use pacsvault_model::{
 };
 use pacsvault_ports::peer::{Class, ErrorCode, RequestError};
 
-use crate::{Pace, cluster::Cluster, fetch::Question, lookup::RENEWALS_MAX};
+use crate::{
+    cluster::{Cluster, RENEWALS_MAX},
+    fetch::Question,
+    pace::Pace,
+};
 
 /// Shards read at once by one verification: bounded so that it never crowds out clients.
 const READS_AT_ONCE: usize = 4;
