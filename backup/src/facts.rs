@@ -33,7 +33,8 @@ use std::{
 use futures::{StreamExt, TryStreamExt, stream};
 use pacsvault_client::Client;
 use pacsvault_model::{
-    catalog::{CommittedVersion, govern::BUCKETS_VERSION},
+    catalog::CommittedVersion,
+    cluster_version::BUCKETS_VERSION,
     documents::{DELETE_MARKER, is_disposable},
     ids::{self, Digest, Extent, Leaf, ObjectKey, Place, Uid, VersionNumber, WallMillis},
     wire::v1,

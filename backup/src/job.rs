@@ -9,7 +9,7 @@ use std::{
 };
 
 use pacsvault_client::Client;
-use pacsvault_model::{catalog::govern::report::Kind, wire::v1};
+use pacsvault_model::{catalog::reports::Kind, wire::v1};
 use pacsvault_ports::peer::{ErrorCode, RequestError};
 use pacsvault_runtime::wall_now;
 use pacsvault_view::text::counted;

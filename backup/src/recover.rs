@@ -23,10 +23,7 @@ use pacsvault_client::{
 };
 use pacsvault_model::{
     audit::Record,
-    catalog::{
-        Command,
-        govern::{Govern, bucket::RESERVED, recovery::Step, report::Report},
-    },
+    catalog::{Command, buckets::RESERVED, command::Govern, recovery::Step, reports::Report},
     ids::{Digest, Extent, VersionNumber},
     layout::NodeState,
     limits::COMMANDS_PER_ENTRY_MAX,

@@ -9,7 +9,7 @@ use std::sync::{Arc, atomic::Ordering::Relaxed};
 use jiff::{Timestamp, tz::TimeZone};
 use pacsvault_client::Client;
 use pacsvault_model::{
-    catalog::govern::HISTORY_VERSION,
+    cluster_version::HISTORY_VERSION,
     ids::{Extent, Tenant},
 };
 use rustic_core::repofile::SnapshotFile;

@@ -3,7 +3,7 @@
 use pacsvault_model::{
     catalog::{
         Command, CommittedVersion, Outcome,
-        govern::bucket::{Change, Kind},
+        buckets::{Change, Kind},
     },
     ids::{Extent, Tenant},
     wire::{parse, v1},

@@ -13,7 +13,8 @@ use futures::{StreamExt, TryStreamExt, stream};
 use pacsvault_coordinator::{Coordinator, Options, ReceiptSigner, ShardCheck};
 use pacsvault_keys::{Keys, holder::follow_keys};
 use pacsvault_model::{
-    catalog::{CommittedVersion, Rejection, govern::HISTORY_VERSION},
+    catalog::{CommittedVersion, Rejection},
+    cluster_version::HISTORY_VERSION,
     ids::{LogIndex, ObjectKey, Tenant, Uid, VersionNumber, WallMillis},
     layout::Layout,
     limits::LIST_ROWS_MAX,

@@ -1,10 +1,7 @@
 //! The policy, retention status, erasure checks and commands that may require two-person approval.
 
 use pacsvault_model::{
-    catalog::{
-        Command,
-        govern::{Govern, approval},
-    },
+    catalog::{Command, approval, command::Govern},
     ids::Digest,
     limits::COMMANDS_PER_ENTRY_MAX,
     wire::v1,

@@ -1,9 +1,9 @@
 //! Job reports, which record the results of backups, restore tests and offline media checks in the cluster.
 
 use pacsvault_model::{
-    catalog::govern::{
-        Govern,
-        report::{DETAIL_BYTES_MAX, Report},
+    catalog::{
+        command::Govern,
+        reports::{DETAIL_BYTES_MAX, Report},
     },
     ids::Tenant,
     wire::{Invalid, text, v1},

@@ -15,15 +15,12 @@ use std::{
 };
 
 use catalog::{Catalog, key, mixed, seal_of};
+use pacsvault_catalog::{Overlay, buckets::listing, objects};
 use pacsvault_model::{
     catalog::{
-        Command, Overlay,
+        Command,
+        buckets::{Change, Kind, Put},
         command::Attribute,
-        govern::{
-            bucket::{Change, Kind, Put},
-            listing,
-        },
-        query,
     },
     ids::Extent,
     limits::LIST_ROWS_MAX,
@@ -97,7 +94,7 @@ fn stored(catalog: &Catalog) -> Result<u64, Box<dyn Error>> {
     let mut range = 0..u64::from(u32::MAX);
     while range.start < range.end {
         let middle = range.start.midpoint(range.end);
-        let found = query::lookup(&catalog.view, &key(middle / PER_STUDY, middle % PER_STUDY), None)?;
+        let found = objects::lookup(&catalog.view, &key(middle / PER_STUDY, middle % PER_STUDY), None)?;
         range = if found.is_some() { middle + 1..range.end } else { range.start..middle };
     }
     Ok(range.start)
@@ -147,13 +144,13 @@ fn main() -> Result<(), Box<dyn Error>> {
         let (mut catalog, opening) = timed(|| Catalog::open(dir, PER_STUDY))?;
         let any = |round: u64| key(mixed(round) % (size / PER_STUDY), round % PER_STUDY);
         let lookup = p99(|round| {
-            let (found, took) = timed(|| query::lookup(&catalog.view, &any(round), None))?;
+            let (found, took) = timed(|| objects::lookup(&catalog.view, &any(round), None))?;
             found.map(|_| took).ok_or("an instance is missing".into())
         })?;
         let listing = p99(|round| {
             let key = any(SAMPLES + round);
             let study = Scope::Study(key.study().ok_or("an instance")?.clone());
-            Ok(timed(|| query::list(&catalog.view, &key.tenant, &study, &[], LIST_ROWS_MAX))?.1)
+            Ok(timed(|| objects::list(&catalog.view, &key.tenant, &study, &[], LIST_ROWS_MAX))?.1)
         })?;
         let seal = p99(|round| catalog.store(next + round..next + round + 1))?;
         let (frozen, pause) = timed(|| catalog.view.0.freeze())?;

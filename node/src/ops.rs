@@ -30,8 +30,9 @@ use hyper::{
 };
 use hyper_util::{rt::TokioIo, service::TowerToHyperService};
 use metrics_exporter_prometheus::PrometheusHandle;
+use pacsvault_catalog::shares;
 use pacsvault_consensus::Status;
-use pacsvault_model::{catalog::govern::share, ids::Span, layout::VolumeState};
+use pacsvault_model::{ids::Span, layout::VolumeState};
 use pacsvault_ports::peer::VolumeStatus;
 use pacsvault_runtime::wall_now;
 use pacsvault_service::Node;
@@ -213,7 +214,7 @@ fn observe(node: &Node) {
         let leader = status.present_leader();
         metrics::gauge!("pacsvault_raft_is_leader").set(f64::from(u8::from(leader == Some(status.node))));
         metrics::gauge!("pacsvault_raft_has_leader").set(f64::from(u8::from(leader.is_some())));
-        if let Ok(shares) = share::count(replica.view().as_ref(), replica.catalog_time().max(wall_now())) {
+        if let Ok(shares) = shares::count(replica.view().as_ref(), replica.catalog_time().max(wall_now())) {
             metrics::gauge!("pacsvault_share_links").set(shares as f64);
         }
         // Removed nodes stay in the layout, so that no label keeps what was known of it once.

@@ -33,8 +33,9 @@ use pacsvault_consensus::{Options, Replica, TokioRuntime};
 use pacsvault_model::{
     catalog::{
         COMMANDS_VERSION, Command, CommitRecord, Outcome, StripeRecord,
-        command::JoinNode,
-        govern::{Govern, bucket::RESERVED, past::Point},
+        buckets::RESERVED,
+        command::{Govern, JoinNode},
+        history::Point,
     },
     documents::is_disposable,
     encryption::Salt,

@@ -41,26 +41,27 @@ const CRATES: &[Crate] = &[
     },
     Crate { dir: "dicom", name: "dicom", may_use: &["model"] },
     // The node.
+    Crate { dir: "node/catalog", name: "catalog", may_use: &["model"] },
     Crate { dir: "node/volume", name: "volume", may_use: &["model", "ports", "files"] },
     Crate { dir: "node/kv", name: "kv", may_use: &["model", "ports", "files"] },
-    Crate { dir: "node/consensus", name: "consensus", may_use: &["model", "ports"] },
+    Crate { dir: "node/consensus", name: "consensus", may_use: &["model", "catalog", "ports"] },
     Crate {
         dir: "node/repair",
         name: "repair",
-        may_use: &["model", "ports", "keys", "volume", "consensus", "coordinator"],
+        may_use: &["model", "catalog", "ports", "keys", "volume", "consensus", "coordinator"],
     },
     Crate {
         dir: "node/service",
         name: "service",
-        may_use: &["model", "ports", "keys", "volume", "consensus", "repair"],
+        may_use: &["model", "catalog", "ports", "keys", "volume", "consensus", "repair"],
     },
-    Crate { dir: "node/search", name: "search", may_use: &["model", "ports", "keys", "dicom", "consensus"] },
-    Crate { dir: "node/governance", name: "governance", may_use: &["model", "ports", "keys", "dicom", "consensus"] },
+    Crate { dir: "node/search", name: "search", may_use: &["model", "catalog", "ports", "keys", "dicom", "consensus"] },
+    Crate { dir: "node/governance", name: "governance", may_use: &["model", "catalog", "ports", "keys", "dicom", "consensus"] },
     Crate {
         dir: "node",
         name: "node",
         may_use: &[
-            "model",
+            "model", "catalog",
             "ports",
             "files",
             "keys",
@@ -150,7 +151,7 @@ const CRATES: &[Crate] = &[
         dir: "chaos",
         name: "chaos",
         may_use: &[
-            "model",
+            "model", "catalog",
             "ports",
             "keys",
             "coordinator",
@@ -214,7 +215,7 @@ const OWNED: &[(&str, &[&str])] = &[
 ];
 
 /// Words that may not appear in the code (outside tests) of the model, the ports and whatever else the simulator runs.
-const PURE: &[&str] = &["model", "ports", "coordinator", "repair", "service", "governance", "volume", "consensus"];
+const PURE: &[&str] = &["model", "catalog", "ports", "coordinator", "repair", "service", "governance", "volume", "consensus"];
 const IMPURE_WORDS: &[&str] = &[
     "Instant::now",
     "SystemTime::now",
@@ -228,9 +229,9 @@ const IMPURE_WORDS: &[&str] = &[
     "HashMap::new",
     "thread::sleep",
 ];
-/// Words that may not appear in the code of the model: what would touch the machine or wait.
-const MODEL: &str = "model";
-const MODEL_WORDS: &[&str] = &["std::fs", "std::net", "std::env", "async fn", "async move", ".await", "tokio"];
+/// Words that may not appear in the model or the catalog, because they perform I/O or wait.
+const WITHOUT_IO: &[&str] = &["model", "catalog"];
+const IO_WORDS: &[&str] = &["std::fs", "std::net", "std::env", "async fn", "async move", ".await", "tokio"];
 /// Files of those crates that implement a port for production, and may.
 const IMPURE_FILES: &[&str] = &["node/volume/src/file_disk.rs"];
 
@@ -261,8 +262,8 @@ pub fn run() -> anyhow::Result<()> {
         if PURE.contains(&it.name) {
             faults.extend(words(it.dir, IMPURE_WORDS, "makes runs unrepeatable; use the Env port")?);
         }
-        if it.name == MODEL {
-            faults.extend(words(it.dir, MODEL_WORDS, "is not for the model, which is pure")?);
+        if WITHOUT_IO.contains(&it.name) {
+            faults.extend(words(it.dir, IO_WORDS, "is not allowed in this crate, which is pure")?);
         }
     }
     for dir in workspace.keys().filter(|dir| !CRATES.iter().any(|it| it.dir == dir.as_str())) {

@@ -20,11 +20,8 @@ use pacsvault_coordinator::{
     repeat::{backoff, worth_repeating},
 };
 use pacsvault_model::{
-    catalog::{
-        CommittedVersion,
-        command::Attribute,
-        govern::{HISTORY_VERSION, report::Kind},
-    },
+    catalog::{CommittedVersion, command::Attribute, reports::Kind},
+    cluster_version::HISTORY_VERSION,
     documents::{CORRECTION, correction_of, is_disposable},
     ids::{Collection, LogIndex, Uid, WallMillis},
     policy::{ALL, Need},

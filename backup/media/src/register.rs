@@ -7,7 +7,7 @@ use std::time::Instant;
 
 use pacsvault_client::Client;
 use pacsvault_model::{
-    catalog::govern::report::Kind,
+    catalog::reports::Kind,
     ids::{Digest, WallMillis},
     wire::v1,
 };

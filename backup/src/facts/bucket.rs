@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use base64::{Engine, prelude::BASE64_STANDARD};
 use pacsvault_client::Client;
 use pacsvault_model::{
-    catalog::govern::bucket::RESERVED,
+    catalog::buckets::RESERVED,
     documents::is_disposable,
     ids::{Extent, Tenant},
     wire::v1,

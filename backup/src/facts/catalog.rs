@@ -15,7 +15,7 @@ use pacsvault_client::{
 };
 use pacsvault_model::{
     audit::Omitted,
-    catalog::govern::BUCKETS_VERSION,
+    cluster_version::BUCKETS_VERSION,
     ids::{Extent, ProfileName, Tenant},
     layout::{
         self, DurabilityTarget, Failures,

@@ -8,7 +8,7 @@ use pacsvault_client::Client;
 use pacsvault_model::{
     catalog::{
         Command,
-        govern::bucket::{Change, Kind},
+        buckets::{Change, Kind},
     },
     ids::Extent,
     wire::v1::{self, update_version},

@@ -15,12 +15,9 @@ use pacsvault_client::{Client, Source};
 use pacsvault_coordinator::PutHeader;
 use pacsvault_model::{
     catalog::{
-        command::Attribute,
-        govern::{
-            Govern,
-            past::Point,
-            recovery::{Step, Stored},
-        },
+        command::{Attribute, Govern},
+        history::Point,
+        recovery::{Step, Stored},
     },
     ids::{Extent, ObjectKey, VersionNumber},
     layout::Layout,

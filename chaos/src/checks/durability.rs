@@ -9,9 +9,10 @@ use std::{
     time::Duration,
 };
 
+use pacsvault_catalog::{objects, repair};
 use pacsvault_consensus::Replica;
 use pacsvault_model::{
-    catalog::{self, CommittedVersion, query},
+    catalog::{self, CommittedVersion},
     ids::{LogIndex, ProfileName, ShardIndex, StripeIndex, VersionNumber, VolumeId, WriteId},
     layout::{DurabilityTarget, Layout, NodeState, Profile, VolumeState, survival::covers},
     shard::ShardId,
@@ -35,12 +36,12 @@ const LOOK_EVERY: Duration = Duration::from_millis(2_500);
 
 /// The record of an instance in this replica's catalog, deleted or not.
 pub(crate) fn record(replica: &dyn Replica, instance: WriteId) -> Option<CommittedVersion> {
-    query::by_instance(replica.view().as_ref(), instance).ok().flatten()
+    objects::by_instance(replica.view().as_ref(), instance).ok().flatten()
 }
 
 /// How a version is kept now, by this replica's catalog: perhaps in another encoding than its receipt says.
 pub(crate) fn kept(replica: &dyn Replica, live: &Live) -> Option<CommittedVersion> {
-    query::lookup(replica.view().as_ref(), &live.acked.commit.key, Some(live.acked.version)).ok().flatten()
+    objects::lookup(replica.view().as_ref(), &live.acked.commit.key, Some(live.acked.version)).ok().flatten()
 }
 
 /// Names of shards that count: what a record says is durable, where, and since which relocation.
@@ -136,7 +137,7 @@ pub fn whole(work: &Work) -> Result<Vec<Orphan>, String> {
             return Err(format!("node {} is {:?}, draining {}", node.name, node.state, node.draining));
         }
     }
-    let (quarantined, count) = query::quarantined(replica.view().as_ref(), 1).map_err(|error| error.to_string())?;
+    let (quarantined, count) = repair::quarantined(replica.view().as_ref(), 1).map_err(|error| error.to_string())?;
     if count > 0 {
         return Err(format!("{count} stripes are quarantined, such as {quarantined:?}"));
     }
@@ -182,10 +183,11 @@ fn unpromised(
     let view = replica.view();
     let mut seen: BTreeSet<WriteId> = promised.iter().map(|(_, record)| record.commit.write_id).collect();
     let mut records = Vec::new();
-    for group in query::groups(view.as_ref())? {
-        for (instance, _) in query::group_stripes(view.as_ref(), group.placement, None, usize::MAX)? {
+    for group in repair::groups(view.as_ref())? {
+        for (instance, _) in repair::group_stripes(view.as_ref(), group.placement, None, usize::MAX)? {
             if seen.insert(instance) {
-                records.extend(query::by_instance(view.as_ref(), instance)?.filter(|record| record.deleted.is_none()));
+                records
+                    .extend(objects::by_instance(view.as_ref(), instance)?.filter(|record| record.deleted.is_none()));
             }
         }
     }

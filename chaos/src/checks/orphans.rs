@@ -2,9 +2,10 @@
 //!
 //! **Invariants.** A shard counts as named where its record places it, persisted or not.
 
+use pacsvault_catalog::objects;
 use pacsvault_consensus::Replica;
 use pacsvault_model::{
-    catalog::{CommittedVersion, query},
+    catalog::CommittedVersion,
     ids::{LogIndex, VolumeId},
     layout::Layout,
     shard::ShardId,
@@ -45,7 +46,7 @@ pub fn orphans(cluster: &Cluster, replica: &dyn Replica, layout: &Layout) -> Res
     for (volume, store) in survivors(cluster).into_iter().filter(|(volume, _)| layout.counts(*volume)) {
         let Some(store) = store else { continue };
         for shard in store.list(None, usize::MAX) {
-            let sealed = query::by_instance(view.as_ref(), shard.instance).map_err(|error| error.to_string())?;
+            let sealed = objects::by_instance(view.as_ref(), shard.instance).map_err(|error| error.to_string())?;
             found.extend(unnamed(shard, volume, sealed.as_ref()).map(|why| Orphan { shard, volume, why }));
         }
     }

@@ -8,10 +8,8 @@ use std::{
     time::Duration,
 };
 
-use pacsvault_model::{
-    catalog::query,
-    shard::{DurableShard, ShardId, headers_of},
-};
+use pacsvault_catalog::objects;
+use pacsvault_model::shard::{DurableShard, ShardId, headers_of};
 use pacsvault_ports::{
     BoxFuture,
     disk::{Disk, DiskFile, Space},
@@ -367,7 +365,7 @@ pub async fn hasty_sweeper(sim: Sim, life: Life, node: Arc<Node>, volumes: Vec<A
             let Ok(shards) = volume.list(None, 10_000).await else { continue };
             let view = replica.view();
             let elsewhere = |id: &ShardId| {
-                let sealed = query::by_instance(view.as_ref(), id.instance).ok().flatten();
+                let sealed = objects::by_instance(view.as_ref(), id.instance).ok().flatten();
                 let stripe = sealed.as_ref().and_then(|sealed| sealed.commit.stripes.get(id.stripe.0 as usize));
                 stripe.is_some_and(|stripe| stripe.placement.get(usize::from(id.shard.0)) != Some(&volume.id()))
             };

@@ -9,8 +9,9 @@ use std::{
     time::Duration,
 };
 
+use pacsvault_catalog::objects;
 use pacsvault_governance::{Governance, Guard, Parts};
-use pacsvault_model::{catalog::query, ids::VolumeId, layout::Roles, shard::ShardId};
+use pacsvault_model::{ids::VolumeId, layout::Roles, shard::ShardId};
 use pacsvault_ports::{
     disk::Disk,
     env::{SharedEnv, blocking},
@@ -115,7 +116,7 @@ impl Cluster {
         let cluster = Arc::downgrade(self);
         Arc::new(move |parts| {
             let Some(cluster) = cluster.upgrade() else { return };
-            let sealed = |instance| query::by_instance(cluster.newest()?.view().as_ref(), instance).ok();
+            let sealed = |instance| objects::by_instance(cluster.newest()?.view().as_ref(), instance).ok();
             match cluster.logs.deletes(id, parts, sealed) {
                 Ok(0) => {}
                 Ok(_) => cluster.sim.hit("deletion held to the logs"),

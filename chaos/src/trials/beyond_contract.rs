@@ -7,8 +7,8 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
+use pacsvault_catalog::repair;
 use pacsvault_coordinator::{Coordinator, GetQuery};
-use pacsvault_model::catalog::query;
 use pacsvault_ports::peer::{Class, Freshness, Request};
 
 use super::{quorum_loss, requests::in_time};
@@ -249,7 +249,7 @@ fn untold(work: &Work) -> Option<String> {
     for one in standing(work)? {
         for stripe in one.lost {
             let instance = one.sealed.commit.write_id;
-            let told = query::quarantined_stripe(replica.view().as_ref(), instance, stripe).ok().flatten();
+            let told = repair::quarantined_stripe(replica.view().as_ref(), instance, stripe).ok().flatten();
             if told.is_none() {
                 let number = stripe.0;
                 return Some(format!("stripe {instance}/{number} of key {} is lost and not quarantined", one.key));

@@ -6,8 +6,8 @@
 
 use std::{sync::Arc, time::Duration};
 
+use pacsvault_catalog::tiering;
 use pacsvault_consensus::Replica;
-use pacsvault_model::catalog::query;
 
 use super::healing::heals;
 use crate::{
@@ -52,7 +52,7 @@ fn left(work: &Work, replica: &dyn Replica) -> Option<String> {
     let Some(layout) = replica.layout() else { return Some("there is no layout".to_owned()) };
     for live in work.model(|model| model.must_live()) {
         let key = &live.acked.commit.key;
-        let wanted = query::study_profile(view.as_ref(), &key.tenant, study_of(key)).ok().flatten();
+        let wanted = tiering::study_profile(view.as_ref(), &key.tenant, study_of(key)).ok().flatten();
         let (Some(wanted), Some(now)) = (wanted, kept(replica, &live)) else { continue };
         if now.commit.profile != wanted {
             let (version, is) = (now.version, &now.commit.profile);

@@ -2,12 +2,13 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
+use pacsvault_catalog::audit;
 use pacsvault_chaos::{
     checks::work::Work, clients::Client, cluster::Cluster, exec::Sim, faults::Nemesis, scenario::Fault,
 };
 use pacsvault_coordinator::{Coordinator, GetQuery, PutHeader};
 use pacsvault_model::{
-    catalog::{command::Attribute, govern::log},
+    catalog::command::Attribute,
     ids::{Extent, ObjectKey, VersionNumber},
     policy::Policy,
     wire::v1,
@@ -96,7 +97,7 @@ async fn play(sim: Sim, cluster: Arc<Cluster>) {
 
     let view = cluster.newest().expect("a replica").view();
     for extent in read {
-        let (records, _) = log::page(view.as_ref(), extent.parse().ok().as_ref(), 0..u64::MAX).expect("a log");
+        let (records, _) = audit::page(view.as_ref(), extent.parse().ok().as_ref(), 0..u64::MAX).expect("a log");
         assert!(["store", "read"].iter().all(|action| records.iter().any(|it| it.0.action == *action)), "{records:?}");
     }
     (0..cluster.count()).for_each(|at| cluster.set_wall(at, 30 * YEAR_MILLIS));

@@ -3,6 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
+use pacsvault_catalog::objects::lookup;
 use pacsvault_chaos::{
     checks::work::Work,
     clients::Client,
@@ -12,7 +13,7 @@ use pacsvault_chaos::{
     scenario::{Fault, Scenario},
 };
 use pacsvault_coordinator::{Coordinator, GetQuery, PutHeader, Router};
-use pacsvault_model::{catalog::query::lookup, ids::ObjectKey};
+use pacsvault_model::ids::ObjectKey;
 
 const SEEDS: u64 = 6;
 const STUDIES: u64 = 12;

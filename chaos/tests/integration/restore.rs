@@ -5,6 +5,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures::future::join_all;
+use pacsvault_catalog::objects;
 use pacsvault_chaos::{
     checks::{orphans, replicas::compare_rows, work::Work},
     clients::Client,
@@ -17,12 +18,9 @@ use pacsvault_coordinator::{Coordinator, GetQuery, PutHeader};
 use pacsvault_model::{
     catalog::{
         Command,
-        govern::{
-            Govern,
-            bucket::{Change, Kind},
-            past::Point,
-        },
-        query,
+        buckets::{Change, Kind},
+        command::Govern,
+        history::Point,
     },
     ids::{Extent, ObjectKey, VersionNumber, WallMillis},
     policy::Policy,
@@ -143,16 +141,16 @@ async fn play(sim: Sim, cluster: Arc<Cluster>) -> [usize; 3] {
     for (receipt, is_back) in &told {
         let found = read(client, &receipt.key, Freshness::Linearizable).await;
         assert_eq!(found, Ok(is_back.then(|| content(&receipt.key))), "{}", receipt.key);
-        let record = query::by_instance(view.as_ref(), receipt.write_id).expect("a catalog").expect("a record");
+        let record = objects::by_instance(view.as_ref(), receipt.write_id).expect("a catalog").expect("a record");
         assert_eq!(record.deleted.is_none(), *is_back, "{} came back as a copy", receipt.key);
     }
     if let Some((last, content)) = by_version.last_key_value() {
         let key = RACED.parse().expect("a key");
-        let current = query::lookup(view.as_ref(), &key, None).expect("a catalog").expect("the object").version.0;
+        let current = objects::lookup(view.as_ref(), &key, None).expect("a catalog").expect("the object").version.0;
         let found = read(client, &key, Freshness::Linearizable).await.expect("the object is readable");
         // A later one may have won without hearing of it.
         assert!(current > *last || (current == *last && found == Some(content.clone().into())), "an overwrite is lost");
-        let replaced = (1..current).map(|number| query::lookup(view.as_ref(), &key, Some(VersionNumber(number))));
+        let replaced = (1..current).map(|number| objects::lookup(view.as_ref(), &key, Some(VersionNumber(number))));
         assert!(replaced.into_iter().all(|found| found == Ok(None)), "a version outlives its overwrite");
     }
     compare_rows(&cluster).expect("equal replicas");

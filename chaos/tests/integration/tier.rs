@@ -3,6 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
+use pacsvault_catalog::{audit, objects, tiering};
 use pacsvault_chaos::{
     checks::work::Work,
     clients::Client,
@@ -13,14 +14,7 @@ use pacsvault_chaos::{
 };
 use pacsvault_coordinator::{Coordinator, GetQuery, Packing, PutHeader, ShardFinding};
 use pacsvault_model::{
-    catalog::{
-        Command, CommittedVersion,
-        govern::{
-            Govern, log,
-            tier::{self, State},
-        },
-        query,
-    },
+    catalog::{Command, CommittedVersion, command::Govern, tiering::State},
     ids::{Extent, ObjectKey},
     origin::{Origin, Principal, RequestId},
     policy::Policy,
@@ -78,12 +72,13 @@ async fn until_all(cluster: &Cluster, state: State, stored: &[u64]) -> Vec<Commi
         cluster.sim.wait(Duration::from_secs(1)).await;
         let view = cluster.newest().expect("a replica").view();
         let keys = stored.iter().map(|number| object(*number).0);
-        if keys.clone().all(|key| tier::record(view.as_ref(), &Extent::of(&key)).expect("a record").state() == state) {
+        if keys.clone().all(|key| tiering::record(view.as_ref(), &Extent::of(&key)).expect("a record").state() == state)
+        {
             return keys
-                .map(|key| query::lookup(view.as_ref(), &key, None).ok().flatten().expect("it is stored"))
+                .map(|key| objects::lookup(view.as_ref(), &key, None).ok().flatten().expect("it is stored"))
                 .collect();
         }
-        assert!(cluster.sim.now() < end, "not all are {state:?}: {:?}", tier::sums(view.as_ref(), None));
+        assert!(cluster.sim.now() < end, "not all are {state:?}: {:?}", tiering::sums(view.as_ref(), None));
     }
 }
 
@@ -113,7 +108,7 @@ async fn play(sim: Sim, cluster: Arc<Cluster>) -> usize {
     futures::join!(using, healing);
     sim.wait(Duration::from_secs(5)).await;
     let (records, _) =
-        log::page(cluster.newest().expect("a replica").view().as_ref(), None, 0..log_size(&cluster)).expect("a log");
+        audit::page(cluster.newest().expect("a replica").view().as_ref(), None, 0..log_size(&cluster)).expect("a log");
 
     let cold = until_all(&cluster, State::Cold, &stored).await;
     assert!(cold.iter().all(|one| Packing::of(&one.commit) == Packing::Compressed));
@@ -139,7 +134,7 @@ async fn play(sim: Sim, cluster: Arc<Cluster>) -> usize {
 }
 
 fn log_size(cluster: &Cluster) -> u64 {
-    log::size(cluster.newest().expect("a replica").view().as_ref()).expect("a log")
+    audit::size(cluster.newest().expect("a replica").view().as_ref()).expect("a log")
 }
 
 #[test]

@@ -6,7 +6,8 @@ use std::{fs::File, io::Read, path::Path};
 
 use pacsvault_client::Client;
 use pacsvault_model::{
-    catalog::govern::{Govern, bucket::STUDIES},
+    catalog::command::Govern,
+    ids::STUDIES,
     policy::{
         ALL, Policy, check_label,
         key_pair::{KEY_PAIR_ROLES, reaches},

@@ -1,10 +1,7 @@
 //! The `approval` commands, which review operations that require two-person approval.
 
 use pacsvault_model::{
-    catalog::{
-        Command,
-        govern::{Govern, access::differences, approval},
-    },
+    catalog::{Command, access::differences, approval, command::Govern},
     ids::Digest,
     wire::v1,
 };

@@ -1,7 +1,7 @@
 //! The `hold` commands, which manage legal holds.
 
 use pacsvault_model::{
-    catalog::{Command, govern::Govern},
+    catalog::{Command, command::Govern},
     wire::v1,
 };
 use serde_json::{Value, json};

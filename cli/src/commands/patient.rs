@@ -1,7 +1,7 @@
 //! The `patient` commands.
 
 use pacsvault_model::{
-    catalog::govern::Govern,
+    catalog::command::Govern,
     ids::{Extent, Uid},
     wire::v1,
 };

@@ -6,7 +6,7 @@ use std::{collections::BTreeMap, fs};
 
 use pacsvault_client::Client;
 use pacsvault_model::{
-    catalog::govern::{Govern, access::differences},
+    catalog::{access::differences, command::Govern},
     policy::Policy,
     wire::v1,
 };

@@ -1,7 +1,7 @@
 //! The `retention` commands, which manage retention rules and delete expired studies.
 
 use pacsvault_client::Client;
-use pacsvault_model::{catalog::govern::approval, wire::v1};
+use pacsvault_model::{catalog::approval, wire::v1};
 use serde_json::json;
 
 use super::{

@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use pacsvault_client::Client;
 use pacsvault_model::{
     catalog::{
-        command::Attribute,
-        govern::{Govern, share},
+        command::{Attribute, Govern},
+        shares,
     },
     ids::{Digest, Extent, Uid},
     wire::{raw, v1},
@@ -87,7 +87,7 @@ async fn create(client: &Client, out: Out, args: Create) -> Result<(), Failure> 
     let reports = reports(client, &args).await?;
     let random = || client.env().random();
     let in_link =
-        share::secret(std::array::from_fn(|_| random().to_le_bytes()[0])) + if args.code { ASKS_CODE } else { "" };
+        shares::secret(std::array::from_fn(|_| random().to_le_bytes()[0])) + if args.code { ASKS_CODE } else { "" };
     // 16 digits need no count of tries: at 10,000 a second for 90 days, the chance to guess them is 1 in 100,000.
     let code: Option<[String; 4]> = args.code.then(|| std::array::from_fn(|_| format!("{:04}", random() % 10_000)));
     let secret = format!("{in_link}{}", code.clone().unwrap_or_default().concat());

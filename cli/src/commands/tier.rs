@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use pacsvault_client::Client;
 use pacsvault_model::{
-    catalog::govern::{
-        Govern,
-        tier::{State, Step, word},
+    catalog::{
+        command::Govern,
+        tiering::{State, Step, word},
     },
     ids::{Extent, ProfileName},
     layout::{Layout, Profile, survival::covers},

@@ -2,10 +2,7 @@
 
 use pacsvault_client::Client;
 use pacsvault_model::{
-    catalog::{
-        Command,
-        govern::{Govern, trash::VERSIONS_AT_ONCE},
-    },
+    catalog::{Command, command::Govern, trash::VERSIONS_AT_ONCE},
     ids::Extent,
     wire::v1,
 };

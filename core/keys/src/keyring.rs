@@ -18,8 +18,8 @@ use pacsvault_model::{
     catalog::{
         CommitRecord,
         command::{Attribute, SharedName, Wrapped},
-        govern::{PSEUDONYM_ID_BYTES, Pseudonym},
         query::Outdated,
+        retention::{PSEUDONYM_ID_BYTES, Pseudonym},
     },
     encryption::{Details, Encryption, GENERATION_BYTES, generation},
     ids::{ClusterId, Digest, DocumentName, Leaf, ObjectKey, Place, Tenant, Uid, WallMillis, WriteId},

@@ -5,11 +5,11 @@
 //!
 //! **Invariants.** Nobody needs keys to move, prove, repair or re-encode stripes: bytes on volumes stay as they were written.
 
-use std::{fmt, num::NonZeroU64, ops::Range};
+use std::{fmt, num::NonZeroU64};
 
 use bytes::Bytes;
 
-use crate::catalog::command::{Attribute, CommitRecord};
+use crate::attribute::Attribute;
 use crate::ids::{Digest, DocumentName, WriteId};
 use crate::limits::CHUNK_BYTES;
 
@@ -33,25 +33,6 @@ pub fn content_bytes(stored: u64) -> u64 {
 /// Bytes that a stripe with so much content has on volumes: no content, too, has a frame.
 pub fn stored_bytes(content: u64) -> u64 {
     content + content.div_ceil(FRAME_BYTES - TAG_BYTES).max(1) * TAG_BYTES
-}
-
-impl CommitRecord {
-    /// Which bytes of the content each stripe has, in order. In a sound seal the last range ends at `size_bytes`.
-    pub fn content_ranges(&self) -> impl Iterator<Item = Range<u64>> {
-        self.stripes.iter().scan(0_u64, |end, stripe| {
-            let start = *end;
-            *end = match self.encryption.compressed {
-                Some(cut) => start.saturating_add(cut.get()).min(self.size_bytes),
-                None => start.saturating_add(content_bytes(stripe.stripe_bytes)),
-            };
-            Some(start..*end)
-        })
-    }
-
-    /// Whether its stripes have as much content as it says.
-    pub fn adds_up(&self) -> bool {
-        self.content_ranges().last().is_some_and(|last| last.end == self.size_bytes)
-    }
 }
 
 /// How content was encrypted, and what of its description only keys open.

@@ -682,6 +682,9 @@ fn is_name(text: &str) -> bool {
         && inner(bytes[bytes.len() - 1])
 }
 
+/// The bucket in which gateways show the studies of a tenant. It cannot be made.
+pub const STUDIES: &str = "studies";
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -1,4 +1,4 @@
-//! The pure core of pacsvault: words, layout and survivability, erasure code, Merkle proofs, catalog.
+//! The pure core of pacsvault: words, layout and survivability, erasure code, Merkle proofs, and the types of the catalog.
 //!
 //! **Invariants.** Nothing here awaits, reads a clock, draws randomness, opens a file or a socket. The same
 //! inputs give the same outputs on every machine, so that whole clusters can be simulated and replicas agree.
@@ -7,14 +7,18 @@
 //! [`encryption`], [`shard`], [`health`], [`catalog`], [`receipt`] (what is decided); [`wire`] (how all of it is written); beside them
 //! [`codes`] (errors and warnings, explained) and [`probe`] (marks for the simulator).
 
+mod attribute;
 pub mod audit;
 pub mod batch;
 pub mod catalog;
 pub mod checksum;
+pub mod cluster_version;
 pub mod codec;
 pub mod codes;
 pub mod documents;
+mod encoding;
 pub mod encryption;
+mod error;
 pub mod health;
 pub mod ids;
 pub mod layout;

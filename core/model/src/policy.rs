@@ -13,10 +13,10 @@ use key_pair::S3;
 use prost::Message;
 
 use crate::{
-    catalog::govern::{BUCKETS_VERSION, GOVERNANCE_VERSION, HISTORY_VERSION},
+    cluster_version::{BUCKETS_VERSION, GOVERNANCE_VERSION, HISTORY_VERSION},
+    encoding::{Invalid, Parsed, text, v1},
     ids::{BucketName, Extent, NodeName, ProfileName, Tenant},
     origin::{ON_BEHALF_OF_BYTES_MAX, Principal},
-    wire::{Invalid, Parsed, text, v1},
 };
 
 /// All roles.

@@ -11,13 +11,13 @@ use std::fmt;
 
 use crate::{
     catalog::{CommittedVersion, Error, StripeRecord},
+    encoding::{frame, open, v1},
     encryption::Details,
     ids::{
         ClusterId, Digest, LayoutVersion, LogIndex, ObjectKey, ProfileName, SiteName, Term, VersionNumber, VolumeId,
         WallMillis, WriteId,
     },
     layout::{DurabilityTarget, Failures, Layout, profile::Code},
-    wire::{frame, open, v1},
 };
 
 /// The locations of the durable shards of one stripe.

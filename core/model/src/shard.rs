@@ -2,7 +2,6 @@
 
 use bytes::Bytes;
 
-use crate::catalog::CommittedVersion;
 use crate::checksum;
 use crate::encryption::{Encryption, Salt};
 use crate::ids::{Digest, ObjectKey, ProfileName, ShardIndex, StripeIndex, VolumeId, WriteId};
@@ -79,25 +78,6 @@ impl ShardHeader {
     /// Bytes in the shard.
     pub fn shard_bytes(&self) -> u64 {
         self.code.shard_bytes(self.stripe_bytes)
-    }
-}
-
-impl Label {
-    /// That of each shard of a stripe of `sealed`.
-    pub fn of(sealed: &CommittedVersion, stripe: StripeIndex) -> Self {
-        let seal = &sealed.commit;
-        let is_last = stripe.0 as usize + 1 == seal.stripes.len();
-        let object = is_last.then(|| ObjectLabel {
-            size_bytes: seal.size_bytes,
-            content_id: seal.content_id,
-            profile: seal.profile.clone(),
-            profile_version: seal.profile_version,
-            media_type: seal.media_type.clone(),
-            coordinator: seal.coordinator.clone(),
-            encryption: seal.encryption.clone(),
-        });
-        let salt = seal.stripes[stripe.0 as usize].salt;
-        Self { key: seal.key.clone(), salt, object }
     }
 }
 

@@ -19,7 +19,7 @@
 //! changes nothing else: who takes over the machine of the backups cannot destroy the vault, too.
 
 use pacsvault_model::{
-    catalog::{Command, CommitRecord, govern::Govern},
+    catalog::{Command, CommitRecord, command::Govern},
     layout::{NodeState, VolumeState},
     wire::EncodedCommand,
 };

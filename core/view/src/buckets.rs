@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 use pacsvault_model::{
-    catalog::{CommittedVersion, govern::bucket::RESERVED, query::CollectionRow},
+    catalog::{CommittedVersion, buckets::RESERVED, query::CollectionRow},
     documents::DELETE_MARKER,
     policy::key_pair::{S3, subject_of},
     wire::v1,

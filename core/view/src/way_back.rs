@@ -1,7 +1,7 @@
 //! Backups, drills, media, the windows of the trash, the cold tier and shares, as JSON and in words.
 
 use pacsvault_model::{
-    catalog::govern::report::{self, Kind, State},
+    catalog::reports::{self, Kind, State},
     ids::WallMillis,
     wire::v1,
 };
@@ -23,7 +23,7 @@ pub fn json(all: &v1::GetProtectionStatusResponse) -> Value {
     let window = |it: &v1::TrashStatus| {
         json!({
             "tenant": it.tenant, "retention_s": it.retention_s, "bytes": it.bytes, "max_bytes": it.max_bytes,
-            "nearly_full": report::is_filling(it),
+            "nearly_full": reports::is_filling(it),
         })
     };
     json!({

@@ -25,7 +25,7 @@ use pacsvault_dicom::{
     json as dicom_json,
 };
 use pacsvault_model::{
-    catalog::{CommittedVersion, command::Attribute, govern::share::SECRET_PREFIX},
+    catalog::{CommittedVersion, command::Attribute, shares::SECRET_PREFIX},
     ids::{Date, Extent, Uid, WallMillis},
     wire::v1,
 };

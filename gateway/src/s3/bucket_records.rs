@@ -3,7 +3,8 @@
 //! The bucket, object and multipart operations all use this module.
 
 use pacsvault_model::{
-    catalog::govern::bucket::{Kind, SETTING_BYTES_MAX, STUDIES},
+    catalog::buckets::{Kind, SETTING_BYTES_MAX},
+    ids::STUDIES,
     wire::v1,
 };
 use pacsvault_ports::peer::ErrorCode;

@@ -1,9 +1,6 @@
 //! The bucket operations: create, list and delete buckets, and configure their versioning, tags and encryption.
 
-use pacsvault_model::{
-    catalog::govern::bucket::{Kind, STUDIES},
-    wire::v1,
-};
+use pacsvault_model::{catalog::buckets::Kind, ids::STUDIES, wire::v1};
 use s3s::{S3ErrorCode, S3Result, dto, s3_error};
 
 use super::{

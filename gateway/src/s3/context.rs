@@ -7,8 +7,8 @@ use std::sync::Arc;
 
 use pacsvault_client::Client;
 use pacsvault_model::{
-    catalog::govern::bucket::{RESERVED, STUDIES},
-    ids::{Extent, ObjectKey, Tenant},
+    catalog::buckets::RESERVED,
+    ids::{Extent, ObjectKey, STUDIES, Tenant},
     wire::v1,
 };
 use s3s::{S3Error, S3Request, S3Result, TrailingHeaders, dto, s3_error};

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures::{StreamExt, stream};
 use pacsvault_model::{
-    catalog::{Command, CommittedVersion, Outcome, govern::bucket::Kind},
+    catalog::{Command, CommittedVersion, Outcome, buckets::Kind},
     documents::DELETE_MARKER,
     ids::ObjectKey,
     limits::{COMMANDS_PER_ENTRY_MAX, LIST_ROWS_MAX},

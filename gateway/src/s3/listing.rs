@@ -5,11 +5,7 @@
 
 use base64::{Engine, prelude::BASE64_URL_SAFE_NO_PAD};
 use pacsvault_client::buckets::ListedVersion;
-use pacsvault_model::{
-    catalog::govern::bucket::{RESERVED, STUDIES},
-    limits::LIST_ROWS_MAX,
-    wire::v1,
-};
+use pacsvault_model::{catalog::buckets::RESERVED, ids::STUDIES, limits::LIST_ROWS_MAX, wire::v1};
 use s3s::{S3ErrorCode, S3Result, dto, s3_error};
 
 use super::{

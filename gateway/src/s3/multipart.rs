@@ -17,10 +17,7 @@ use futures::{StreamExt, TryStreamExt, stream};
 use pacsvault_model::{
     catalog::{
         CommittedVersion,
-        govern::{
-            bucket::{Kind, PARTS_MAX, parts_prefix},
-            listing::common_prefix,
-        },
+        buckets::{Kind, PARTS_MAX, common_prefix, parts_prefix},
     },
     documents::SCRATCH,
     encryption::content_bytes,

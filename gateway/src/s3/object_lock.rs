@@ -3,7 +3,7 @@
 //! This module validates and converts requests. The cluster enforces the locks.
 
 use pacsvault_model::{
-    catalog::{CommittedVersion, govern::bucket::Kind},
+    catalog::{CommittedVersion, buckets::Kind},
     wire::v1::{self, update_version},
 };
 use s3s::{S3ErrorCode, S3Result, dto, s3_error};

@@ -3,11 +3,8 @@
 //! **Invariant.** Every lookup is linearizable, so all gateways return the same result.
 
 use pacsvault_model::{
-    catalog::{
-        CommittedVersion,
-        govern::bucket::{Kind, STUDIES},
-    },
-    ids::{ObjectKey, VersionNumber},
+    catalog::{CommittedVersion, buckets::Kind},
+    ids::{ObjectKey, STUDIES, VersionNumber},
     wire::v1::{self, update_version},
 };
 use pacsvault_ports::peer::{Class, Freshness};

@@ -17,8 +17,9 @@ use std::{
 
 use futures::future::{join, join_all};
 use openraft::{AsyncRuntime, ChangeMembers, Instant, Precondition, RaftMetrics, ServerState};
+use pacsvault_catalog::digest::remembered_digest;
 use pacsvault_model::{
-    catalog::{Command, Outcome, command::COMMANDS_VERSION, query::remembered_digest},
+    catalog::{Command, Outcome, command::COMMANDS_VERSION},
     ids::{Digest, LogIndex, NodeId},
     layout::{Layout, Node, NodeState},
 };

@@ -5,8 +5,9 @@
 
 use std::sync::Arc;
 
+use pacsvault_catalog::{Machine, Overlay};
 use pacsvault_model::{
-    catalog::{Error, Machine, Outcome, Overlay, staged::Staged},
+    catalog::{Error, Outcome, staged::Staged},
     ids::{Digest, LogIndex, Term, WallMillis},
     layout::Layout,
     policy::Policy,

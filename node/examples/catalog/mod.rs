@@ -8,11 +8,12 @@ use std::{
     time::{Duration, Instant},
 };
 
+use pacsvault_catalog::{Machine, Overlay};
 use pacsvault_keys::{Keyring, RootKey};
 use pacsvault_kv::{Options, RocksKv};
 use pacsvault_model::{
     catalog::{
-        COMMANDS_VERSION, Command, CommitRecord, Machine, Overlay, StripeRecord,
+        COMMANDS_VERSION, Command, CommitRecord, StripeRecord,
         command::{Attribute, JoinNode},
     },
     encryption::{SALT_BYTES, stored_bytes},

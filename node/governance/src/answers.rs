@@ -7,12 +7,12 @@ use std::{
 
 use bytes::Bytes;
 use futures::future::join_all;
+use pacsvault_catalog::{
+    approval, backup::reports, buckets::listing, deletion::rate_limit, history, objects, retention, state, tiering,
+    trash,
+};
 use pacsvault_model::{
-    catalog::{
-        View,
-        govern::{Accessed, Govern, approval, keep, listing, past, recovery, report, tier, trash},
-        query,
-    },
+    catalog::{View, approval::COMMANDS_MAX, audit::Accessed, command::Govern, reports::Kind},
     ids::{Extent, ShardIndex, StripeIndex, Tenant, VolumeId, WallMillis},
     layout::NodeState,
     limits::LIST_ROWS_MAX,
@@ -83,15 +83,20 @@ impl Asking<'_> {
             let (trash_bytes, trash_bytes_max, trash_s) =
                 space.map_or((0, 0, 0), |it| (it.bytes, it.bytes_max, it.window_s));
             let mut requests = approval::requests(view)?;
-            requests
-                .retain(|it| now.0 < it.until_millis && approval::tenant_of(it).map_or(sees_all, |own| own == tenant));
+            requests.retain(|it| {
+                now.0 < it.until_millis
+                    && pacsvault_model::catalog::approval::tenant_of(it).map_or(sees_all, |own| own == tenant)
+            });
             requests.retain(|it| sees_secrets || !has_secrets(it));
-            let (holds, stopped) = (keep::holds_in(view, &tenant)?, trash::stopped(view)?.contains(&tenant));
-            let reports = report::records(view, &report::Kind::ALL)?;
-            let tenants =
-                if asked.full_policy { [query::tenants(view)?, listing::tenants(view)?].concat() } else { Vec::new() };
+            let (holds, stopped) = (retention::holds_in(view, &tenant)?, rate_limit::stopped(view)?.contains(&tenant));
+            let reports = reports::records(view, &Kind::ALL)?;
+            let tenants = if asked.full_policy {
+                [objects::tenants(view)?, listing::tenants(view)?].concat()
+            } else {
+                Vec::new()
+            };
             let tenants = BTreeSet::from_iter(tenants).iter().map(ToString::to_string).collect();
-            let recovery = recovery::recovery(view)?;
+            let recovery = state::recovery(view)?;
             Ok(v1::GetOverviewResponse {
                 recovery,
                 policy: Some(policy),
@@ -103,7 +108,7 @@ impl Asking<'_> {
                 trash_retention_s: trash_s,
                 reports,
                 tenants,
-                tier: Some(tier::sums(view, Some(&tenant))?),
+                tier: Some(tiering::sums(view, Some(&tenant))?),
             })
         });
         reply.await
@@ -143,14 +148,16 @@ impl Asking<'_> {
             for one in extents {
                 let mut standing = standing(view, &policy, &one)?;
                 if let Some(trial) = &asked.proposed_policy {
-                    let known = keep::retention(view, &one)?;
+                    let known = retention::retention(view, &one)?;
                     standing.proposed_dates =
                         rules::assess(view, &*keyring.clone()?, &trial.retention_rules, &one, now)?.dates;
-                    standing.proposed_dates.retain(|date| now.0 < date.until_millis && !keep::covers(&known, date));
+                    standing
+                        .proposed_dates
+                        .retain(|date| now.0 < date.until_millis && !retention::covers(&known, date));
                 }
                 if asked.versions && extent.study().is_some() {
-                    standing.versions = trash::visible(view, &one)?;
-                    standing.versions.truncate(approval::COMMANDS_MAX);
+                    standing.versions = objects::visible(view, &one)?;
+                    standing.versions.truncate(COMMANDS_MAX);
                 }
                 standings.push(standing);
             }
@@ -165,9 +172,9 @@ impl Asking<'_> {
         self.record(self.accessed("explain", [extent.clone()])).await?;
         self.governance.settled().await?;
         let format = self.governance.replica()?.layout().map_or(0, |layout| layout.format);
-        let reply = self.governance.scan(move |view| match past::unknown(view, format, time)? {
+        let reply = self.governance.scan(move |view| match history::unknown(view, format, time)? {
             Some(why) => Err(rejected(&why).into()),
-            None => Ok(past::differences(view, &extent, &asked.page_token, time)?),
+            None => Ok(history::differences(view, &extent, &asked.page_token, time)?),
         });
         reply.await
     }
@@ -225,7 +232,7 @@ impl Asking<'_> {
         let keyring = self.governance.parts.keys.to_read()?;
         let skip = asked.page_token.first_chunk().copied().map_or(0, usize::from_be_bytes);
         let found = self.governance.scan(move |view| {
-            let (all, mut reply) = (trash::ever_stored(view, &extent)?, v1::VerifyErasureResponse::default());
+            let (all, mut reply) = (objects::ever_stored(view, &extent)?, v1::VerifyErasureResponse::default());
             let mut places: BTreeMap<VolumeId, Vec<ShardId>> = BTreeMap::new();
             for sealed in all.iter().skip(skip).take(PAGE_RECORDS) {
                 reply.records += 1;
@@ -244,7 +251,7 @@ impl Asking<'_> {
             if all.len().saturating_sub(skip) > PAGE_RECORDS {
                 reply.next_page_token = (skip + PAGE_RECORDS).to_be_bytes().to_vec().into();
             } else {
-                let shared = trash::ever_shared(view, &extent)?.len() as u64;
+                let shared = objects::ever_shared(view, &extent)?.len() as u64;
                 (reply.records, reply.decryptable) = (reply.records + shared, reply.decryptable + shared);
             }
             Ok((reply, places))
@@ -280,7 +287,7 @@ fn listed(
     asked: &v1::ExplainRetentionRequest,
 ) -> Result<(Vec<Extent>, Bytes), Error> {
     if !asked.trashed {
-        let page = query::list(view, tenant, &Scope::Studies, &asked.page_token, PAGE_STUDIES)?;
+        let page = objects::list(view, tenant, &Scope::Studies, &asked.page_token, PAGE_STUDIES)?;
         let extents =
             page.collections.into_iter().map(|row| Extent { tenant: tenant.clone(), collection: Some(row.collection) });
         return Ok((extents.collect(), page.next_page_token.into()));
@@ -297,14 +304,14 @@ fn listed(
 }
 
 fn standing(view: &dyn View, policy: &Policy, extent: &Extent) -> Result<v1::RetentionStatus, Error> {
-    let (retention, purges) = (keep::retention(view, extent)?, trash::trashed(view, extent)?);
+    let (retention, purges) = (retention::retention(view, extent)?, trash::trashed(view, extent)?);
     Ok(v1::RetentionStatus {
         scope: extent.to_string(),
-        objects: keep::objects_in(view, extent)?,
-        tier: Some(tier::record(view, extent)?),
-        pinned_profile: tier::pinned(view, extent)?.map(|name| name.to_string()).unwrap_or_default(),
-        retention_reason: keep::kept(view, policy, extent)?.map(|why| why.to_string()).unwrap_or_default(),
-        holds: keep::holds_on(view, extent)?,
+        objects: objects::objects_in(view, extent)?,
+        tier: Some(tiering::record(view, extent)?),
+        pinned_profile: tiering::pinned(view, extent)?.map(|name| name.to_string()).unwrap_or_default(),
+        retention_reason: retention::kept(view, policy, extent)?.map(|why| why.to_string()).unwrap_or_default(),
+        holds: retention::holds_on(view, extent)?,
         multiple_patients: retention.patients.len() + retention.former.len() > 1,
         dates: retention.dates,
         trashed: purges.len() as u64,

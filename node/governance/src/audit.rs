@@ -4,8 +4,8 @@
 
 use std::collections::BTreeMap;
 
+use pacsvault_catalog::audit;
 use pacsvault_model::{
-    catalog::govern::log,
     ids::{Extent, WallMillis},
     policy::Need,
     wire::{optional_text, v1},
@@ -21,7 +21,7 @@ impl Asking<'_> {
         let keyring = asked.include_phi.then(|| self.governance.parts.keys.to_read()).transpose()?;
         self.record(self.accessed(Need::AUDIT.action, extent.clone())).await?;
         let page = self.governance.scan(move |view| {
-            let present = log::size(view)?;
+            let present = audit::size(view)?;
             let size = asked.size.unwrap_or(present);
             if size > present || asked.from > size {
                 let text = format!(
@@ -30,17 +30,17 @@ impl Asking<'_> {
                 return Err(RequestError::new(Class::Reject, ErrorCode::AuditVerificationFailed, text).into());
             }
             let first =
-                log::first_since(view, asked.first.clamp(asked.from, size)..size, WallMillis(asked.since_millis))?;
-            let (records, next) = log::page(view, extent.as_ref(), first..size)?;
+                audit::first_since(view, asked.first.clamp(asked.from, size)..size, WallMillis(asked.since_millis))?;
+            let (records, next) = audit::page(view, extent.as_ref(), first..size)?;
             let omitted = |range| {
-                let lines = if asked.proof { log::omitted(view, range)? } else { Vec::new() };
+                let lines = if asked.proof { audit::omitted(view, range)? } else { Vec::new() };
                 Ok::<_, Error>(lines.into_iter().map(|line| v1::AuditLine { line, ..v1::AuditLine::default() }))
             };
             let (mut lines, mut covered, mut patients) = (Vec::new(), asked.from, BTreeMap::new());
             for (record, line) in records {
                 lines.extend(omitted(covered..record.number)?);
                 covered = record.number + 1;
-                let encrypted_reason = log::reason(view, &record)?.unwrap_or_default().into();
+                let encrypted_reason = audit::reason(view, &record)?.unwrap_or_default().into();
                 let mut told = v1::AuditLine { line, encrypted_reason, ..v1::AuditLine::default() };
                 if let (Some(keyring), Some(about)) = (&keyring, record.extent()) {
                     told.reason = keyring.open_reason(&about.tenant, &told.encrypted_reason).unwrap_or_default();
@@ -52,7 +52,7 @@ impl Asking<'_> {
             lines.extend(omitted(covered..next)?);
             Ok((
                 v1::ReadAuditLogResponse { lines, next, size, checkpoint: String::new() },
-                log::tree(view, size)?.root(),
+                audit::tree(view, size)?.root(),
             ))
         });
         let (mut reply, root) = page.await?;

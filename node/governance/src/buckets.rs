@@ -1,15 +1,13 @@
 //! Answers the service `Buckets`, and says which roles the changes of buckets need.
 
+use pacsvault_catalog::buckets::{self, listing};
 use pacsvault_model::{
     catalog::{
         Rejection,
-        govern::{
-            BUCKETS_VERSION,
-            bucket::{self, Kind, RESERVED, STUDIES},
-            listing,
-        },
+        buckets::{Kind, RESERVED},
     },
-    ids::{BucketName, Extent, Tenant},
+    cluster_version::BUCKETS_VERSION,
+    ids::{BucketName, Extent, STUDIES, Tenant},
     origin::Principal,
     policy::{BACKUP, Need, Within},
     wire::{Invalid, optional_text, text, v1},
@@ -85,10 +83,10 @@ impl Asking<'_> {
                 if asked.require_write_access { Need::STORE } else { Need::STATUS },
             );
             self.require(need, Some(&extent)).await?;
-            let mut found = bucket::find(self.governance.view()?.as_ref(), &extent)?;
+            let mut found = buckets::find(self.governance.view()?.as_ref(), &extent)?;
             if found.is_none() && !asked.linearizable {
                 self.governance.settled().await?;
-                found = bucket::find(self.governance.view()?.as_ref(), &extent)?;
+                found = buckets::find(self.governance.view()?.as_ref(), &extent)?;
             }
             return Ok(v1::ListBucketsResponse {
                 buckets: Vec::from_iter(found),
@@ -124,7 +122,7 @@ impl Asking<'_> {
     async fn before_listing(&self, need: Need, extent: &Extent) -> Result<(), Error> {
         self.governance.settled().await?;
         self.require(need, Some(extent)).await?;
-        if bucket::find(self.governance.view()?.as_ref(), extent)?.is_none() {
+        if buckets::find(self.governance.view()?.as_ref(), extent)?.is_none() {
             return Err(rejected(&Rejection::NotFound(format!("bucket {extent}"))).into());
         }
         self.record(self.accessed(need.action, [extent.clone()])).await

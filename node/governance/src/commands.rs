@@ -2,12 +2,13 @@
 //!
 //! **Invariants.** Only a token puts a person into an origin. Asking for approval, and giving it, need all that the commands themselves need.
 
+use pacsvault_catalog::{approval, objects};
 use pacsvault_model::{
     catalog::{
         Command, CommitRecord, Outcome, Rejection,
-        command::{Rewrap, Wrapped},
-        govern::{Govern, approval, keep, recovery, tier::Step},
-        query,
+        command::{Govern, Rewrap, Wrapped},
+        recovery,
+        tiering::Step,
     },
     documents::{CORRECTION, DELETE_MARKER, SERIES_INDEX, correction_of, is_disposable},
     ids::{Extent, ObjectKey, VersionNumber},
@@ -178,13 +179,15 @@ impl Asking<'_> {
                 Govern::Report(report) if report.message().retired => (Need::OPERATE.to("retire"), None),
                 Govern::Report(_) => (Need::REPORT, None),
                 Govern::Request(commands) => {
-                    approval::check(commands).map_err(|why| rejected(&why))?;
+                    pacsvault_model::catalog::approval::check(commands).map_err(|why| rejected(&why))?;
                     return commands.iter().try_for_each(|command| self.needs(command, needs));
                 }
                 Govern::Approve(digest) | Govern::Decline(digest) => {
                     let request = approval::request(self.governance.view()?.as_ref(), *digest)?;
                     let request = request.ok_or_else(|| denied(format!("approval request {digest} is not pending")))?;
-                    return approval::commands(&request)?.iter().try_for_each(|command| self.needs(command, needs));
+                    return pacsvault_model::catalog::approval::commands(&request)?
+                        .iter()
+                        .try_for_each(|command| self.needs(command, needs));
                 }
                 _ => return Err(denied("only nodes can submit this catalog change")),
             },
@@ -210,8 +213,8 @@ impl Asking<'_> {
         }
         let view = self.governance.view()?;
         // One that is gone already is judged as the newer one.
-        let newer = query::lookup(view.as_ref(), key, None)?.filter(|newest| Some(newest.version) > version);
-        let found = query::lookup(view.as_ref(), key, version)?.or(newer);
+        let newer = objects::lookup(view.as_ref(), key, None)?.filter(|newest| Some(newest.version) > version);
+        let found = objects::lookup(view.as_ref(), key, version)?.or(newer);
         Ok(if found.is_some_and(|it| is_disposable(&it.commit.media_type)) { Need::STORE } else { Need::DELETE })
     }
 
@@ -219,7 +222,7 @@ impl Asking<'_> {
     /// would bring its patient back.
     fn check_index(&self, seal: &CommitRecord) -> Result<(), Error> {
         let is_index = seal.media_type == SERIES_INDEX && seal.key.document().is_some();
-        if is_index && keep::objects_in(self.governance.view()?.as_ref(), &Extent::of(&seal.key))? == 0 {
+        if is_index && objects::objects_in(self.governance.view()?.as_ref(), &Extent::of(&seal.key))? == 0 {
             return Err(rejected(&Rejection::NotAllowed(
                 "cannot store a series index for a study that has no objects".to_owned(),
             ))
@@ -237,7 +240,7 @@ impl Asking<'_> {
                     == keyring.shared(&it.tenant, &it.study, &rewrap.before)?
             }
             Wrapped::Key(instance) => {
-                let found = query::by_instance(self.governance.view()?.as_ref(), *instance)?;
+                let found = objects::by_instance(self.governance.view()?.as_ref(), *instance)?;
                 let Some(mut found) = found.filter(|found| found.deleted.is_none()) else { return Ok(()) };
                 found.commit.encryption.key = rewrap.after.clone();
                 keyring.details(&found.commit).map(|_| true)?

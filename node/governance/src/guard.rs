@@ -6,13 +6,15 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
+use pacsvault_catalog::{access, audit, retention, tiering};
 use pacsvault_model::{
     catalog::{
         Rejection,
-        command::Attribute,
-        govern::{Accessed, Govern, HISTORY_VERSION, access, bucket::STUDIES, keep, log, tier},
+        audit::Accessed,
+        command::{Attribute, Govern},
     },
-    ids::{Collection, Digest, Extent, Tenant, Uid},
+    cluster_version::HISTORY_VERSION,
+    ids::{Collection, Digest, Extent, STUDIES, Tenant, Uid},
     origin::{Origin, Principal},
     policy::{
         Asker, BACKUP, DOORS, Denial, Need, PURPOSES, Within, check_subject, key_pair::S3, kind_of, mfa_max_age_s,
@@ -331,7 +333,7 @@ impl Asking<'_> {
     pub async fn record_refusal(&self, accessed: Accessed) {
         let (governance, refused) = (self.governance, Accessed { refused: true, ..accessed });
         let is_new = || {
-            let missing = log::unrecorded(governance.view()?.as_ref(), &self.origin()?, &refused, governance.now()?)?;
+            let missing = audit::unrecorded(governance.view()?.as_ref(), &self.origin()?, &refused, governance.now()?)?;
             Ok::<_, Error>(!missing.is_empty())
         };
         // What has its record takes no turn: whoever repeats it would keep others' refusals out of the log.
@@ -359,10 +361,10 @@ impl Asking<'_> {
         let layout = governance.replica()?.layout();
         let is_upgrading = layout.is_some() && !governance.is_in_force();
         if is_upgrading
-            || log::unrecorded(governance.view()?.as_ref(), &origin, &accessed, governance.now()?)?.is_empty()
+            || audit::unrecorded(governance.view()?.as_ref(), &origin, &accessed, governance.now()?)?.is_empty()
         {
             // The study went cold since that record. The read does not depend on its recall.
-            if !is_upgrading && tier::recalls(governance.view()?.as_ref(), &origin, &accessed)? {
+            if !is_upgrading && tiering::recalls(governance.view()?.as_ref(), &origin, &accessed)? {
                 let recall = Box::pin(governance.propose(origin, vec![Govern::Record(accessed).into()]));
                 let _ = timeout(governance.parts.env.as_ref(), REFUSE_WITHIN, recall).await;
             }
@@ -380,8 +382,8 @@ impl Asking<'_> {
         let all = access::emergencies(view.as_ref(), self.governance.now()?)?;
         let own = all.iter().find(|one| one.tenant == tenant.as_str() && one.subject == subject);
         let Some(own) = own.filter(|_| self.may(Need::EMERGENCY, Within::Tenant(tenant))) else { return Ok(studies) };
-        for (_, study) in keep::studies_of(view.as_ref(), tenant, &own.patient)? {
-            if keep::retention(view.as_ref(), &study)?.patients == [&own.patient[..]] {
+        for (_, study) in retention::studies_of(view.as_ref(), tenant, &own.patient)? {
+            if retention::retention(view.as_ref(), &study)?.patients == [&own.patient[..]] {
                 studies.extend(study.study().cloned());
             }
         }

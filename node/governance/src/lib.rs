@@ -31,7 +31,8 @@ pub use guard::Guard;
 use pacsvault_consensus::Replica;
 use pacsvault_keys::Keys;
 use pacsvault_model::{
-    catalog::{self, Command, View, govern::GOVERNANCE_VERSION},
+    catalog::{self, Command, View},
+    cluster_version::GOVERNANCE_VERSION,
     ids::{Digest, NodeName, WallMillis},
     origin::{Origin, Principal},
     policy::{Person, Policy},

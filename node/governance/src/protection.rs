@@ -3,8 +3,9 @@
 //! **Invariants.** Nothing is remembered. A cluster that never had a backup gets no warning: each new one would fail its own status.
 //! The console and a metric tell of that.
 
+use pacsvault_catalog::backup::reports;
 use pacsvault_model::{
-    catalog::govern::report::{self, State},
+    catalog::reports::State,
     ids::{Span, WallMillis},
     policy::{Need, Within},
     wire::v1,
@@ -26,7 +27,7 @@ impl Governance {
     pub(crate) fn protection(&self) -> Result<v1::GetProtectionStatusResponse, Error> {
         let replica = self.replica()?;
         let none = || RequestError::new(Class::Retry, ErrorCode::NotMember, "this node is not a cluster member yet");
-        Ok(report::protection(replica.view().as_ref(), replica.layout().ok_or_else(none)?.as_ref(), self.now()?)?)
+        Ok(reports::protection(replica.view().as_ref(), replica.layout().ok_or_else(none)?.as_ref(), self.now()?)?)
     }
 }
 
@@ -85,5 +86,6 @@ fn of_window(window: &v1::TrashStatus) -> Option<Warning> {
     );
     let action = "review the deletions with `pacsvault audit show --action delete`; if they were intended, wait for \
                   the trash to expire or raise the limit with `pacsvault trash configure --max-size SIZE`";
-    report::is_filling(window).then(|| Warning::new(ErrorCode::TrashNearlyFull, text, action))
+    pacsvault_model::catalog::reports::is_filling(window)
+        .then(|| Warning::new(ErrorCode::TrashNearlyFull, text, action))
 }

@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use chrono::{DateTime, Months, NaiveDate, NaiveTime};
+use pacsvault_catalog::{objects, retention, studies};
 use pacsvault_dicom::{
     INDEXED, Level, Patient, Vr,
     correction::{correct, meant},
@@ -15,12 +16,7 @@ use pacsvault_dicom::{
 };
 use pacsvault_keys::Keyring;
 use pacsvault_model::{
-    catalog::{
-        View,
-        command::Attribute,
-        govern::{keep, trash},
-        query,
-    },
+    catalog::{View, command::Attribute},
     documents::{correction_of, is_correction},
     ids::{Extent, WallMillis},
     wire::{Invalid, Parsed, raw, v1},
@@ -132,15 +128,15 @@ fn facts(view: &dyn View, keyring: &Keyring, extent: &Extent) -> Result<[Vec<Fac
     let lenient = |opened| if let Err(pacsvault_keys::Error::Refused) = opened { Ok(Facts::new()) } else { opened };
     let open = |encrypted: &[u8]| lenient(keyring.shared(tenant, study, encrypted));
     let mut now = Vec::new();
-    for group in query::series_groups(view, tenant, study)? {
+    for group in studies::series_groups(view, tenant, study)? {
         now.push([open(&group.of_study)?, open(&group.of_series)?].concat());
     }
     let mut ever =
-        trash::ever_shared(view, extent)?.iter().map(|encrypted| open(encrypted)).collect::<Result<Vec<_>, _>>()?;
+        objects::ever_shared(view, extent)?.iter().map(|encrypted| open(encrypted)).collect::<Result<Vec<_>, _>>()?;
     // What corrections have said is no image's.
     ever.retain(|facts| !facts.is_empty() && meant(facts).is_none());
     if let Some(correction) =
-        query::lookup(view, &keyring.catalog_key(&correction_of(tenant, study)), None)?.filter(is_correction)
+        objects::lookup(view, &keyring.catalog_key(&correction_of(tenant, study)), None)?.filter(is_correction)
     {
         let right = lenient(keyring.details(&correction.commit).map(|details| details.attributes))?;
         now.iter_mut().chain(&mut ever).for_each(|facts| correct(facts, &right));
@@ -186,8 +182,8 @@ pub(crate) fn assess(
     study: &Extent,
     now: WallMillis,
 ) -> Result<v1::Retention, Error> {
-    let (known, [present, ever]) = (keep::retention(view, study)?, facts(view, keyring, study)?);
-    let is_deleted = keep::objects_in(view, study)? == 0;
+    let (known, [present, ever]) = (retention::retention(view, study)?, facts(view, keyring, study)?);
+    let is_deleted = objects::objects_in(view, study)? == 0;
     if is_deleted && !known.patients.is_empty() {
         return Ok(known);
     }

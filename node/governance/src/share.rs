@@ -11,15 +11,18 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use pacsvault_catalog::{
+    history, objects,
+    shares::{self, Record},
+    studies,
+};
 use pacsvault_keys::Keyring;
 use pacsvault_model::{
     catalog::{
         CommittedVersion, View,
-        govern::{
-            Accessed, Govern, keep, past,
-            share::{self, Record, SECRET_PREFIX, Share},
-        },
-        query,
+        audit::Accessed,
+        command::Govern,
+        shares::{SECRET_PREFIX, Share},
     },
     documents::{CORRECTION, SERIES_INDEX},
     ids::{Date, Digest, Extent, WallMillis, WriteId},
@@ -71,7 +74,8 @@ impl State {
         if state != Self::Open {
             return Ok(state);
         }
-        let is_same = keep::objects_in(view, study)? > 0 && rules::shown(view, keyring, study)?.concat() == patient[..];
+        let is_same =
+            objects::objects_in(view, study)? > 0 && rules::shown(view, keyring, study)?.concat() == patient[..];
         Ok(if is_same { Self::Open } else { Self::Suspended })
     }
 
@@ -103,7 +107,7 @@ fn summary(record: &Record, state: State) -> v1::ShareSummary {
 
 impl Governance {
     fn share(&self, digest: Digest) -> Result<Option<Record>, Error> {
-        Ok(share::by_digest(self.view()?.as_ref(), digest)?)
+        Ok(shares::by_digest(self.view()?.as_ref(), digest)?)
     }
 }
 
@@ -143,7 +147,7 @@ impl Asking<'_> {
         let (tenant, scope, freshness) = (extent.tenant.clone(), Scope::Study(study.clone()), Freshness::Linearizable);
         governance.ask(List { tenant, scope, page_token: Vec::new(), rows_max: 1, freshness }).await?;
         let patient = governance.scan(move |view| {
-            let groups = query::series_groups(view, &extent.tenant, &study)?;
+            let groups = studies::series_groups(view, &extent.tenant, &study)?;
             let missing = wanted.iter().find(|series| groups.iter().all(|group| group.series != **series));
             if groups.is_empty() || missing.is_some() {
                 let series = missing.map(|series| format!("series {series} of ")).unwrap_or_default();
@@ -171,7 +175,7 @@ impl Asking<'_> {
         let (keyring, now) = (self.governance.parts.keys.to_read()?, self.governance.now()?);
         self.record(self.accessed(need.action, [extent.clone()])).await?;
         let reply = self.governance.scan(move |view| {
-            let (records, next) = share::page(view, &extent, &asked.page_token, PAGE_SHARES)?;
+            let (records, next) = shares::page(view, &extent, &asked.page_token, PAGE_SHARES)?;
             let told = |record: &Record| {
                 let recipient = keyring.open_reason(&extent.tenant, &record.share.recipient).unwrap_or_default();
                 Ok(v1::ShareSummary { recipient, ..summary(record, State::with_study(view, &keyring, record, now)?) })
@@ -247,7 +251,7 @@ impl Visit<'_> {
 
     /// Whether the shards of this attempt are the study's. Their ids come from lookups, which decide about the rest.
     async fn is_of_study(&self, instance: WriteId) -> Result<bool, Error> {
-        let found = || Ok::<_, Error>(query::by_instance(self.asking.governance.view()?.as_ref(), instance)?);
+        let found = || Ok::<_, Error>(objects::by_instance(self.asking.governance.view()?.as_ref(), instance)?);
         if found()?.is_none() {
             self.asking.catch_up().await;
         }
@@ -258,7 +262,7 @@ impl Visit<'_> {
     async fn check_study(&self, action: &str) -> Result<(), Error> {
         let (governance, digest) = (self.asking.governance, self.record.share.digest);
         let (keyring, now) = (governance.parts.keys.to_read()?, governance.now()?);
-        let state = governance.scan(move |view| match share::by_digest(view, digest)? {
+        let state = governance.scan(move |view| match shares::by_digest(view, digest)? {
             Some(record) => State::with_study(view, &keyring, &record, now),
             None => Ok(State::Revoked),
         });
@@ -283,7 +287,7 @@ impl Visit<'_> {
 /// `reply` as if nothing were stored but what is shared.
 fn narrowed(view: &dyn View, record: &Record, reply: Reply) -> Result<Reply, Error> {
     let is_current = |sealed: &CommittedVersion, as_of| {
-        let current = past::lookup(view, &sealed.commit.key, None, as_of)?;
+        let current = history::lookup(view, &sealed.commit.key, None, as_of)?;
         Ok::<_, Error>(current.is_some_and(|it| it.version == sealed.version))
     };
     // Else deleting a version would bring out the one that it has replaced.

@@ -5,11 +5,12 @@
 
 use std::{sync::Arc, time::Duration};
 
+use pacsvault_catalog::{access, deletion::rate_limit, object_lock, retention, state, trash};
 use pacsvault_dicom::patient_label;
 use pacsvault_model::{
     catalog::{
-        command::Attribute,
-        govern::{self, Govern, PSEUDONYM_ID_BYTES, Pseudonym, access, keep, lock, trash},
+        command::{Attribute, Govern},
+        retention::{PSEUDONYM_ID_BYTES, Pseudonym},
     },
     ids::{Date, Extent, LogIndex, Tenant, WallMillis},
     wire::Invalid,
@@ -68,12 +69,12 @@ impl Governance {
     async fn look(&self, memory: &mut Memory) -> Result<(), Error> {
         while self.is_in_force() {
             let (replica, now) = (self.replica()?, self.parts.env.now().0);
-            let (status, state) = (replica.status(), govern::state(replica.view().as_ref())?);
+            let (status, state) = (replica.status(), state::state(replica.view().as_ref())?);
             let leads = status.present_leader() == Some(status.node);
             if memory.clock.0 != state.clock_millis {
                 memory.clock = (state.clock_millis, now);
             }
-            let first = self.scan(|view| Ok(keep::due(view, None, None, 1)?)).await?;
+            let first = self.scan(|view| Ok(retention::due(view, None, None, 1)?)).await?;
             let looks = if first == memory.first_due.0 { memory.first_due.1 + 1 } else { 0 };
             let is_mine = !first.is_empty() && (leads || looks >= STEP_IN_AFTER);
             memory.first_due = (first, looks % STEP_IN_AFTER);
@@ -92,12 +93,12 @@ impl Governance {
         let (showed, elapsed) = (memory.clock.0, self.parts.env.now().0.saturating_sub(memory.clock.1));
         let elapsed_ms = u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX);
         let reached = showed.saturating_add(elapsed_ms + elapsed_ms / 8).min(self.parts.env.wall().0);
-        let awaited = self.scan(|view| Ok([trash::next_purge(view)?, lock::next_expiry(view)?])).await?;
+        let awaited = self.scan(|view| Ok([trash::next_purge(view)?, object_lock::next_expiry(view)?])).await?;
         let is_ripe = awaited.iter().flatten().any(|next| next.0 <= reached);
         if walks || is_ripe || elapsed >= TICK_EVERY {
             let replica = self.replica()?;
             accepted(&replica.propose_own_local(vec![Govern::Tick(WallMillis(showed), elapsed_ms).into()]).await?)?;
-            memory.clock = (govern::state(replica.view().as_ref())?.clock_millis, self.parts.env.now().0);
+            memory.clock = (state::state(replica.view().as_ref())?.clock_millis, self.parts.env.now().0);
         }
         Ok(walks)
     }
@@ -130,8 +131,9 @@ impl Governance {
         let (mut after, mut is_all) = (None, true);
         loop {
             let tenant = tenant.cloned();
-            let due =
-                self.scan(move |view| Ok(keep::due(view, tenant.as_ref(), after.as_ref(), STUDIES_AT_ONCE)?)).await?;
+            let due = self
+                .scan(move |view| Ok(retention::due(view, tenant.as_ref(), after.as_ref(), STUDIES_AT_ONCE)?))
+                .await?;
             after = due.get(STUDIES_AT_ONCE - 1).map(|(last, _)| last.clone());
             is_all &= self.assess(due.into_iter().map(|(study, _)| study).collect()).await?;
             if after.is_none() {
@@ -156,8 +158,8 @@ impl Governance {
     pub(crate) async fn catch_up(&self, tenant: &Tenant) -> Result<bool, Error> {
         self.settled().await?;
         let replica = self.replica()?;
-        let (own, is_walked) = (tenant.clone(), govern::state(replica.view().as_ref())?.walk.is_none());
-        let backlog = self.scan(move |view| Ok(keep::due(view, Some(&own), None, BACKLOG_MAX)?.len())).await?;
+        let (own, is_walked) = (tenant.clone(), state::state(replica.view().as_ref())?.walk.is_none());
+        let backlog = self.scan(move |view| Ok(retention::due(view, Some(&own), None, BACKLOG_MAX)?.len())).await?;
         let is_all = backlog < BACKLOG_MAX && self.apply_rules(Some(tenant)).await?;
         self.confirm().await?;
         Ok(is_all && is_walked)
@@ -168,7 +170,7 @@ impl Governance {
         let exact = self.parts.keys.to_read()?.pseudonym(tenant, label);
         let known = if label.contains('@') { &exact[..] } else { &exact[..PSEUDONYM_ID_BYTES] };
         let (mut patients, studies): (Vec<_>, Vec<_>) =
-            keep::studies_of(self.view()?.as_ref(), tenant, known)?.into_iter().unzip();
+            retention::studies_of(self.view()?.as_ref(), tenant, known)?.into_iter().unzip();
         patients.dedup();
         match patients[..] {
             [patient] => Ok((patient, studies)),
@@ -189,7 +191,7 @@ impl Governance {
     /// Some study of the patient whom a row of a search describes.
     pub(crate) fn study_of_patient(&self, tenant: &Tenant, row: &[Attribute]) -> Result<Option<Extent>, Error> {
         let patient = self.parts.keys.to_read()?.pseudonym(tenant, &patient_label(row));
-        Ok(keep::studies_of(self.view()?.as_ref(), tenant, &patient)?.pop().map(|(_, study)| study))
+        Ok(retention::studies_of(self.view()?.as_ref(), tenant, &patient)?.pop().map(|(_, study)| study))
     }
 
     /// On what an operator must act. The leader tells it, so that it is told once.
@@ -212,7 +214,7 @@ impl Governance {
                     "review the reason with `pacsvault audit show --action emergency`",
                 )
             });
-            let stopped = trash::stopped(view.as_ref())?.into_iter().map(|tenant| {
+            let stopped = rate_limit::stopped(view.as_ref())?.into_iter().map(|tenant| {
                 let action = format!(
                     "review the deletions with `pacsvault audit show --action delete`, then run `pacsvault trash \
                      resume --tenant {tenant}`"

@@ -7,8 +7,9 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
+use pacsvault_catalog::repair;
 use pacsvault_model::{
-    catalog::{command::DrainTarget, query},
+    catalog::command::DrainTarget,
     health::{
         Group, Loss, StripeState, VolumeSpace,
         drain::drain_plan,
@@ -263,7 +264,7 @@ impl Healer {
 
 /// Rooms as far as the catalog knows: what is placed on a volume is used, the rest of its capacity free.
 fn rooms_of(layout: &Layout, groups: &[Group]) -> BTreeMap<VolumeId, VolumeSpace> {
-    let sums = query::volume_sums(groups);
+    let sums = repair::volume_sums(groups);
     let room = |(id, volume): (&VolumeId, &pacsvault_model::layout::Volume)| {
         let capacity_bytes = volume.capacity_bytes;
         let used_bytes = sums.get(id).map_or(0, |sums| sums.shard_bytes);
@@ -286,7 +287,7 @@ fn nodes(leader: &LeaderState, layout: &Layout, now: Duration) -> Vec<NodeHealth
 }
 
 fn volumes(leader: &LeaderState, surveyed: &Surveyed) -> Vec<VolumeHealth> {
-    let sums = query::volume_sums(&surveyed.groups);
+    let sums = repair::volume_sums(&surveyed.groups);
     let beats = leader.liveness.last_beats();
     let one = |volume: &pacsvault_model::layout::Volume| {
         let beat = beats.get(&volume.node).map(|(_, beat)| beat);

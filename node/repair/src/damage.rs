@@ -15,8 +15,9 @@ use std::{
 };
 
 use metrics::counter;
+use pacsvault_catalog::objects;
 use pacsvault_model::{
-    catalog::{Command, CommittedVersion, Outcome, View, query},
+    catalog::{Command, CommittedVersion, Outcome, View},
     ids::VolumeId,
     shard::ShardId,
 };
@@ -193,7 +194,7 @@ fn counted(
     let mut counted = Vec::new();
     for shard in shards {
         if known.as_ref().is_none_or(|known| known.commit.write_id != shard.instance) {
-            known = query::by_instance(view, shard.instance).map_err(|error| unreadable(&error))?.map(Arc::new);
+            known = objects::by_instance(view, shard.instance).map_err(|error| unreadable(&error))?.map(Arc::new);
         }
         if let Some(sealed) = known.as_ref().filter(|sealed| counts_on(sealed, volume, *shard)) {
             counted.push((*shard, sealed.clone()));

@@ -7,8 +7,9 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
+use pacsvault_catalog::lease;
 use pacsvault_model::{
-    catalog::{Command, Lease, Outcome, query},
+    catalog::{Command, Lease, Outcome},
     health::{
         may_stop::may_stop,
         repair::{Planned, task},
@@ -122,7 +123,7 @@ impl Healer {
     /// The lease in force, by the latest clock that this node knows: should it be wrong, the log has the last word.
     pub(crate) async fn lease(&self) -> Result<Option<Lease>, RequestError> {
         let view = self.parts.replica.view();
-        let read = blocking(self.parts.env.as_ref(), move || query::lease(view.as_ref())).await;
+        let read = blocking(self.parts.env.as_ref(), move || lease::lease(view.as_ref())).await;
         let lease = read.ok_or_else(stopping)?.map_err(|error| unreadable(&error))?;
         let now = self.parts.replica.catalog_time().max(self.parts.env.wall());
         Ok(lease.filter(|lease| lease.until > now))

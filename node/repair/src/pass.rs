@@ -10,8 +10,9 @@ use std::{
     time::Duration,
 };
 
+use pacsvault_catalog::{lease, repair};
 use pacsvault_model::{
-    catalog::{Error, Lease, View, query},
+    catalog::{Error, Lease, View},
     health::{
         Cause, Group, Pace, Quarantined, StripeState, Sums, Task, Tier,
         rebalance::{Shift, shift_task, shifts},
@@ -88,7 +89,7 @@ impl Surveyed {
     /// # Errors
     /// The catalog is unreadable.
     pub fn make(view: &dyn View, ground: Ground, applied: LogIndex) -> Result<Self, Error> {
-        let groups = query::groups(view)?;
+        let groups = repair::groups(view)?;
         let mut gathered = Gathered::new(&ground);
         let complete = gathered.read(view)?;
         let (incomplete, crowds) = gathered.finish();
@@ -106,8 +107,8 @@ impl Surveyed {
             );
             survey.held_back.push(text);
         }
-        let quarantined = query::quarantined(view, QUARANTINED_TOLD)?;
-        let lease = query::lease(view)?;
+        let quarantined = repair::quarantined(view, QUARANTINED_TOLD)?;
+        let lease = lease::lease(view)?;
         Ok(Self { ground, applied, groups, incomplete, survey, quarantined, lease })
     }
 }
@@ -138,9 +139,9 @@ impl<'a> Gathered<'a> {
     fn read(&mut self, view: &dyn View) -> Result<bool, Error> {
         let (mut after, mut read) = (None, 0);
         loop {
-            let page = query::missing_shards(view, after, PAGE)?;
+            let page = repair::missing_shards(view, after, PAGE)?;
             for (instance, stripe) in &page {
-                if let Some(state) = query::stripe_state(view, *instance, *stripe)? {
+                if let Some(state) = repair::stripe_state(view, *instance, *stripe)? {
                     self.add(state);
                 }
             }
@@ -188,13 +189,13 @@ impl<'a> Gathered<'a> {
 /// # Errors
 /// The catalog is unreadable.
 pub fn read_all(view: &dyn View) -> Result<(Vec<Group>, Vec<StripeState>), Error> {
-    let groups = query::groups(view)?;
+    let groups = repair::groups(view)?;
     let mut incomplete = Vec::new();
     let mut after = None;
     loop {
-        let page = query::missing_shards(view, after, PAGE)?;
+        let page = repair::missing_shards(view, after, PAGE)?;
         for (instance, stripe) in &page {
-            incomplete.extend(query::stripe_state(view, *instance, *stripe)?);
+            incomplete.extend(repair::stripe_state(view, *instance, *stripe)?);
         }
         after = page.last().copied();
         if page.len() < PAGE || incomplete.len() >= INCOMPLETE_MAX {
@@ -452,7 +453,7 @@ impl Pass {
         let surveyed = self.surveyed.clone();
         let group = &surveyed.groups[at];
         let after = self.cursors.get(&group.placement).copied();
-        let page = query::group_stripes(view, group.placement, after, PAGE)?;
+        let page = repair::group_stripes(view, group.placement, after, PAGE)?;
         for stripe in &page {
             if found.full(wish) || self.left.full() {
                 return Ok(false);
@@ -481,10 +482,10 @@ impl Pass {
         if wish.skip.contains(&stripe) || self.left.holds(stripe, wish.upto) {
             return Ok(());
         }
-        if query::quarantined_stripe(view, stripe.0, stripe.1)?.is_some_and(|it| rests(&it, ground)) {
+        if repair::quarantined_stripe(view, stripe.0, stripe.1)?.is_some_and(|it| rests(&it, ground)) {
             return Ok(());
         }
-        let Some(state) = query::stripe_state(view, stripe.0, stripe.1)? else { return Ok(()) };
+        let Some(state) = repair::stripe_state(view, stripe.0, stripe.1)? else { return Ok(()) };
         if group.is_some_and(|group| state.volumes != group.volumes || state.profile != group.profile) {
             return Ok(());
         }
@@ -517,7 +518,7 @@ impl Pass {
                 return Ok(());
             };
             let group = &surveyed.groups[shift.group];
-            let page = query::group_stripes(view, group.placement, shifting.after, PAGE)?;
+            let page = repair::group_stripes(view, group.placement, shifting.after, PAGE)?;
             for stripe in &page {
                 if found.full(wish) || shifting.moved_bytes >= shift.shards_bytes {
                     break;
@@ -527,7 +528,7 @@ impl Pass {
                 if wish.skip.contains(stripe) {
                     continue;
                 }
-                let Some(state) = query::stripe_state(view, stripe.0, stripe.1)? else { continue };
+                let Some(state) = repair::stripe_state(view, stripe.0, stripe.1)? else { continue };
                 if state.volumes != group.volumes {
                     continue;
                 }

@@ -18,9 +18,10 @@ use std::{
 };
 
 use futures::{StreamExt, stream};
+use pacsvault_catalog::tiering;
 use pacsvault_coordinator::Recoded;
 use pacsvault_model::{
-    catalog::{CommittedVersion, Error, Rejection, View, query},
+    catalog::{CommittedVersion, Error, Rejection, View},
     health::{Cause, repair::Survey},
     ids::{ProfileName, Tenant, Term, Uid},
     layout::{Layout, profile::Code},
@@ -479,7 +480,7 @@ impl Healer {
 
     async fn recode_one(self: &Arc<Self>, term: Term, wanted: &Wanted, sealed: &CommittedVersion) -> One {
         let (tenant, study) = wanted.study.clone();
-        let still = self.read_catalog(move |view| query::study_profile(view, &tenant, &study)).await;
+        let still = self.read_catalog(move |view| tiering::study_profile(view, &tenant, &study)).await;
         if !self.leads(term) || !matches!(still, Ok(Some(profile)) if profile == wanted.profile) {
             return One::Over;
         }

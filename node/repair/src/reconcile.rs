@@ -14,8 +14,9 @@ use std::{
 };
 
 use metrics::counter;
+use pacsvault_catalog::{objects, repair};
 use pacsvault_model::{
-    catalog::{CommittedVersion, View, query, query::StripePosition},
+    catalog::{CommittedVersion, View, query::StripePosition},
     ids::VolumeId,
     layout::VolumeState,
     shard::ShardId,
@@ -120,14 +121,14 @@ fn page(
     volume: VolumeId,
     after: Option<StripePosition>,
 ) -> Result<(Vec<ShardId>, Option<StripePosition>), RequestError> {
-    let stripes = query::stripes_on(view, volume, after, PAGE_STRIPES).map_err(|error| unreadable(&error))?;
+    let stripes = repair::stripes_on(view, volume, after, PAGE_STRIPES).map_err(|error| unreadable(&error))?;
     let last = stripes.last().map(|stripe| stripe.position);
     let mut known: Option<CommittedVersion> = None;
     let mut expected = Vec::new();
     for stripe in stripes {
         let instance = stripe.position.instance;
         if known.as_ref().is_none_or(|known| known.commit.write_id != instance) {
-            known = query::by_instance(view, instance).map_err(|error| unreadable(&error))?;
+            known = objects::by_instance(view, instance).map_err(|error| unreadable(&error))?;
         }
         let Some(sealed) = &known else { continue };
         let ids = stripe.shards.iter().map(|shard| ShardId { instance, stripe: stripe.position.stripe, shard: *shard });

@@ -10,8 +10,8 @@
 use std::{sync::Arc, time::Duration};
 
 use metrics::{counter, gauge};
+use pacsvault_catalog::objects;
 use pacsvault_model::{
-    catalog::query,
     ids::{VolumeId, WallMillis},
     shard::{ShardHeader, ShardId},
 };
@@ -199,7 +199,7 @@ impl Scrub<'_> {
         };
         let view = self.upkeep.replica.view();
         // A replica that lags knows less, but nothing else: the root of a stripe never changes.
-        let look = move || query::by_instance(view.as_ref(), shard.instance);
+        let look = move || objects::by_instance(view.as_ref(), shard.instance);
         let sealed = blocking(self.upkeep.env.as_ref(), look).await.ok_or_else(stopping)?;
         let sealed = sealed.map_err(|error| unreadable(&error))?;
         let sound = match (&sealed, &proof) {

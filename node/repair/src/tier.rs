@@ -14,16 +14,16 @@ use std::{
 };
 
 use futures::{StreamExt, stream};
+use pacsvault_catalog::{access, objects, tiering};
 use pacsvault_coordinator::Packing;
 use pacsvault_model::{
     catalog::{
         Command, CommittedVersion, Error, View,
-        govern::{
-            Govern, HISTORY_VERSION, access,
-            tier::{self, State, Step},
-        },
+        command::Govern,
         query::{self, Scope},
+        tiering::{State, Step},
     },
+    cluster_version::HISTORY_VERSION,
     encryption::stored_bytes,
     ids::{Extent, ObjectKey, ProfileName, Tenant, Term, VersionNumber, WallMillis},
     layout::{Layout, profile::Code},
@@ -130,8 +130,8 @@ impl Goal {
 
     /// Whether the study is still on the way that this is for.
     fn stands(&self, view: &dyn View) -> Result<bool, Error> {
-        Ok(tier::record(view, &self.study)?.generation == self.record.generation
-            && tier::pinned(view, &self.study)? == self.pinned)
+        Ok(tiering::record(view, &self.study)?.generation == self.record.generation
+            && tiering::pinned(view, &self.study)? == self.pinned)
     }
 
     /// The versions in a part of its listing that may have to change, and the token of the next part.
@@ -148,7 +148,7 @@ impl Goal {
     /// What all its versions take, and how many of them are compressed.
     fn measure(mut self, view: &dyn View) -> Result<(v1::TierBytes, u64), Error> {
         // The profile that it has left was noted on the way.
-        self.record = tier::record(view, &self.study)?;
+        self.record = tiering::record(view, &self.study)?;
         let (mut bytes, mut compressed, mut token) = (v1::TierBytes::default(), 0, Vec::new());
         let shards = |code: Code, stored: u64| code.shard_bytes(stored) * code.total() as u64;
         loop {
@@ -194,7 +194,7 @@ impl Healer {
             self.tell_tier(&v1::TierTotals::default(), Vec::new());
             return Ok(Round::Rest);
         };
-        let sums = self.read_catalog(|view| tier::sums(view, None)).await?;
+        let sums = self.read_catalog(|view| tiering::sums(view, None)).await?;
         if sums.cooling + sums.recalling == 0 {
             bench.resting.clear();
         }
@@ -241,12 +241,12 @@ impl Healer {
     ) -> Result<Option<Turn>, RequestError> {
         let (last, layout, now) = (bench.lanes[lane].last.take(), layout.clone(), self.parts.env.now().0);
         let goals = self.read_catalog(move |view| {
-            let mut studies = tier::moving(view, state, last.as_ref(), STUDIES_AT_ONCE)?;
+            let mut studies = tiering::moving(view, state, last.as_ref(), STUDIES_AT_ONCE)?;
             if studies.is_empty() {
-                studies = tier::moving(view, state, None, STUDIES_AT_ONCE)?;
+                studies = tiering::moving(view, state, None, STUDIES_AT_ONCE)?;
             }
             let goal = |study: Extent| {
-                let (record, pinned) = (tier::record(view, &study)?, tier::pinned(view, &study)?);
+                let (record, pinned) = (tiering::record(view, &study)?, tiering::pinned(view, &study)?);
                 Ok(Goal { study, record, pinned, layout: layout.clone() })
             };
             studies.into_iter().map(goal).collect::<Result<Vec<Goal>, Error>>()
@@ -306,7 +306,7 @@ impl Healer {
 
     async fn tier_one(self: Arc<Self>, term: Term, goal: Goal, (key, version): Version) -> Result<One, RequestError> {
         let asked = goal.clone();
-        let look = move |view: &dyn View| Ok((asked.stands(view)?, query::lookup(view, &key, Some(version))?));
+        let look = move |view: &dyn View| Ok((asked.stands(view)?, objects::lookup(view, &key, Some(version))?));
         let (stands, found) = self.read_catalog(look).await?;
         if !stands || !self.leads(term) {
             return Ok(One::Over);
@@ -354,12 +354,12 @@ impl Healer {
         let time = shown.0.saturating_add(now.saturating_sub(bench.time.1).as_millis().try_into().unwrap_or(0));
         let (horizon, token) = (time.saturating_sub(after_ms), walk.token.clone());
         let found = self.read_catalog(move |view| {
-            if tier::sums(view, Some(&tenant))?.cooling >= COOLING_MAX {
+            if tiering::sums(view, Some(&tenant))?.cooling >= COOLING_MAX {
                 return Ok((Vec::new(), Vec::new()));
             }
-            let page = query::list(view, &tenant, &Scope::Studies, &token, STUDIES_AT_ONCE)?;
+            let page = objects::list(view, &tenant, &Scope::Studies, &token, STUDIES_AT_ONCE)?;
             let study = |row: query::CollectionRow| Extent { tenant: tenant.clone(), collection: Some(row.collection) };
-            let unused = tier::unused(view, page.collections.into_iter().map(study).collect(), WallMillis(horizon))?;
+            let unused = tiering::unused(view, page.collections.into_iter().map(study).collect(), WallMillis(horizon))?;
             Ok((unused, page.next_page_token))
         });
         let (unused, token) = found.await?;

@@ -4,8 +4,9 @@
 
 use std::collections::BTreeMap;
 
+use pacsvault_catalog::{objects, tiering};
 use pacsvault_model::{
-    catalog::{CommittedVersion, Error, View, query, query::Scope},
+    catalog::{CommittedVersion, Error, View, query::Scope},
     ids::{Extent, ProfileName, VersionNumber},
     layout::profile::Code,
 };
@@ -24,7 +25,7 @@ pub(crate) fn read_rows(view: &dyn View) -> Result<BTreeMap<Study, ProfileName>,
     let mut rows = BTreeMap::new();
     loop {
         let after = rows.last_key_value().map(|(study, _): (&Study, _)| study.clone());
-        let page = query::study_profiles(view, after, ROWS)?;
+        let page = tiering::study_profiles(view, after, ROWS)?;
         let end = page.len() < ROWS;
         rows.extend(page.into_iter().map(|(tenant, study, profile)| ((tenant, study), profile)));
         if end {
@@ -41,10 +42,10 @@ pub(crate) fn visit(
     mut each: impl FnMut(CommittedVersion),
 ) -> Result<Vec<u8>, Error> {
     let Some(uid) = study.study() else { return Ok(Vec::new()) };
-    let listed = query::list(view, &study.tenant, &Scope::Study(uid.clone()), token, PAGE)?;
+    let listed = objects::list(view, &study.tenant, &Scope::Study(uid.clone()), token, PAGE)?;
     for newest in listed.instances {
         for number in (1..=newest.highest.unwrap_or(newest.version).0).filter(|number| *number != newest.version.0) {
-            query::lookup(view, &newest.commit.key, Some(VersionNumber(number)))?.into_iter().for_each(&mut each);
+            objects::lookup(view, &newest.commit.key, Some(VersionNumber(number)))?.into_iter().for_each(&mut each);
         }
         each(newest);
     }

@@ -23,17 +23,18 @@ use std::{
 
 use bytes::Bytes;
 use futures::{StreamExt, future::join_all, stream::FuturesUnordered};
+use pacsvault_catalog::objects;
 use pacsvault_consensus::Replica;
 use pacsvault_coordinator::{Coordinator, Options, ReceiptSigner};
 use pacsvault_keys::Keys;
 use pacsvault_model::{
-    catalog::{Command, CommittedVersion, Outcome, Rejection, Relocate, query},
+    catalog::{Command, CommittedVersion, Outcome, Rejection, Relocate},
     codec::Coder,
     health::{Task, report::Done},
     ids::{Digest, ShardIndex, SiteName, VolumeId, WallMillis},
     layout::{Layout, NodeState, VolumeState, profile::Code},
     limits::RELOCATE_WINDOW_MILLIS,
-    shard::{DurableShard, Label, Proofs, ShardHeader, ShardId},
+    shard::{DurableShard, Proofs, ShardHeader, ShardId},
 };
 use pacsvault_ports::{
     crash,
@@ -284,7 +285,7 @@ impl Worker {
 
     async fn look(&self, task: &Task) -> Result<Option<CommittedVersion>, RequestError> {
         let (view, instance) = (self.replica.view(), task.instance);
-        let read = self.compute(move || query::by_instance(view.as_ref(), instance)).await?;
+        let read = self.compute(move || objects::by_instance(view.as_ref(), instance)).await?;
         let sealed =
             read.map_err(|error| RequestError::new(Class::Bug, ErrorCode::CatalogReadFailed, error.to_string()))?;
         Ok(sealed.filter(|sealed| {
@@ -482,7 +483,7 @@ impl Job<'_> {
         let coder = self.worker.coder(code);
         let (instance, stripe, bytes, root) =
             (self.task.instance, self.task.stripe, seal.stripe_bytes, seal.shard_root);
-        let (wanted, label) = (absent.to_vec(), Label::of(self.sealed, stripe).encode());
+        let (wanted, label) = (absent.to_vec(), self.sealed.shard_label(stripe).encode());
         let work = move || {
             let (mut places, mut proven) = (vec![None; code.total()], vec![None; code.total()]);
             for Copy { header, data } in shards {

@@ -19,7 +19,10 @@ use std::{
 
 use pacsvault_consensus::Replica;
 use pacsvault_model::{
-    catalog::{Command, Outcome, Rejection, command::JoinNode, govern::Govern},
+    catalog::{
+        Command, Outcome, Rejection,
+        command::{Govern, JoinNode},
+    },
     ids::{ClusterId, LayoutVersion, LogIndex, NodeId, Span, WallMillis},
     layout::{
         Profile,

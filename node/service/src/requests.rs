@@ -2,9 +2,10 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
+use pacsvault_catalog::{history, key_rotation, studies};
 use pacsvault_consensus::Replica;
 use pacsvault_model::{
-    catalog::{self, Command, Outcome, Rejection, View, govern::past, query},
+    catalog::{self, Command, Outcome, Rejection, View},
     health::report::Heartbeat,
     ids::{Digest, LogIndex, NodeId, NodeName, ObjectKey, Term, Uid, VolumeId},
     layout::NodeState,
@@ -297,7 +298,7 @@ impl Node {
         let concerns = |key: &ObjectKey| *key == lookup.key;
         let mut applied = settled(replica.as_ref(), lookup.freshness, concerns).await?;
         let find = || {
-            past::lookup(replica.view().as_ref(), &lookup.key, lookup.version, lookup.freshness.as_of())
+            history::lookup(replica.view().as_ref(), &lookup.key, lookup.version, lookup.freshness.as_of())
                 .map_err(|error| catalog_fault(&error))
         };
         let mut found = find()?;
@@ -323,7 +324,7 @@ impl Node {
         };
         settled(replica.as_ref(), list.freshness, |key| key.tenant == list.tenant && in_scope(key)).await?;
         let page = self.scan(move |view| {
-            past::list(view, &list.tenant, &list.scope, (&list.page_token, list.rows_max), list.freshness.as_of())
+            history::list(view, &list.tenant, &list.scope, (&list.page_token, list.rows_max), list.freshness.as_of())
         });
         Ok(Reply::List(Box::new(page.await?)))
     }
@@ -378,7 +379,7 @@ impl Node {
     }
 
     async fn outdated(&self, find: FindOutdated) -> Result<Reply, RequestError> {
-        let page = self.scan(move |view| query::outdated(view, find.newest, &find.after));
+        let page = self.scan(move |view| key_rotation::outdated(view, find.newest, &find.after));
         Ok(Reply::Outdated(Box::new(page.await?)))
     }
 
@@ -434,7 +435,7 @@ impl Node {
 fn located(view: &dyn View, locate: &Locate) -> Result<(Located, bool), catalog::Error> {
     let (mut found, mut looked, mut bytes, mut all_found) = (Vec::new(), 0, 0, true);
     for uid in &locate.instances {
-        let mut instances = query::by_uid(view, &locate.tenant, uid)?;
+        let mut instances = studies::by_uid(view, &locate.tenant, uid)?;
         all_found &= !instances.is_empty();
         bytes +=
             instances.iter().map(|sealed| RECORD_BYTES + sealed.commit.stripes.len() * STRIPE_BYTES).sum::<usize>();
@@ -455,7 +456,7 @@ async fn wait(replica: &dyn Replica, freshness: Freshness) -> Result<LogIndex, R
     let applied = replica.wait(freshness).await?;
     let Some(time) = freshness.as_of() else { return Ok(applied) };
     let format = replica.layout().map_or(0, |layout| layout.format);
-    let unknown = past::unknown(replica.view().as_ref(), format, time).map_err(|error| catalog_fault(&error))?;
+    let unknown = history::unknown(replica.view().as_ref(), format, time).map_err(|error| catalog_fault(&error))?;
     unknown.map_or(Ok(applied), |why| Err(rejected(&why)))
 }
 

@@ -28,12 +28,9 @@ use std::{
 };
 
 use metrics::counter;
+use pacsvault_catalog::{access, objects, retention, state};
 use pacsvault_model::{
-    catalog::{
-        CommittedVersion, Error, View,
-        govern::{self, keep},
-        query,
-    },
+    catalog::{CommittedVersion, Error, View},
     health::held,
     ids::{Digest, Extent, LogIndex, VolumeId, WallMillis, WriteId},
     layout::{Layout, NodeState, survival::survives},
@@ -140,7 +137,7 @@ impl Node {
         loop {
             self.env.sleep(pause.min(LOOK_EVERY)).await;
             pause = pause.saturating_sub(LOOK_EVERY);
-            let state = self.replica().and_then(|replica| govern::state(replica.view().as_ref()).ok());
+            let state = self.replica().and_then(|replica| state::state(replica.view().as_ref()).ok());
             let now = state.map_or(purges, |state| state.purges);
             if pause.is_zero() || now != purges {
                 return now;
@@ -253,11 +250,11 @@ fn mark_kept(shard: ShardId, on: VolumeId, sealed: Option<&CommittedVersion>) {
 
 /// Looks up and judges each shard of a page, which is in order. It blocks.
 fn judge_page(view: &dyn View, page: &[ShardId], on: VolumeId, ground: &Ground<'_>) -> Result<Judged, Error> {
-    let (mut judged, policy) = (Judged::default(), govern::access::policy(view)?);
+    let (mut judged, policy) = (Judged::default(), access::policy(view)?);
     let mut known: Option<(WriteId, Option<CommittedVersion>)> = None;
     for shard in page {
         if known.as_ref().is_none_or(|(instance, _)| *instance != shard.instance) {
-            known = Some((shard.instance, query::by_instance(view, shard.instance)?));
+            known = Some((shard.instance, objects::by_instance(view, shard.instance)?));
         }
         let sealed = known.as_ref().and_then(|(_, sealed)| sealed.as_ref());
         match judge(*shard, on, sealed, ground) {
@@ -273,7 +270,7 @@ fn judge_page(view: &dyn View, page: &[ShardId], on: VolumeId, ground: &Ground<'
             Verdict::Stale(authority) => {
                 judged.copies.insert(*shard, authority);
                 if let Some(CommittedVersion { commit: seal, .. }) = sealed
-                    && keep::kept(view, &policy, &Extent::of(&seal.key))?.is_some()
+                    && retention::kept(view, &policy, &Extent::of(&seal.key))?.is_some()
                 {
                     let stripe = &seal.stripes[shard.stripe.0 as usize];
                     judged.kept.insert(*shard, (stripe.placement[usize::from(shard.shard.0)], stripe.shard_root));

@@ -8,8 +8,9 @@ use std::{
     sync::{Mutex, PoisonError},
 };
 
+use pacsvault_catalog::backup::reports;
 use pacsvault_model::{
-    catalog::govern::report::{self, Kind, State},
+    catalog::reports::{Kind, State},
     ids::WallMillis,
     wire::v1,
 };
@@ -37,7 +38,7 @@ fn as_leader(node: &Node) -> Option<v1::GetProtectionStatusResponse> {
     let status = replica.status();
     let layout = replica.layout().filter(|_| status.present_leader() == Some(status.node))?;
     // A catalog that cannot be read has warnings of its own.
-    report::protection(replica.view().as_ref(), &layout, replica.catalog_time().max(wall_now())).ok()
+    reports::protection(replica.view().as_ref(), &layout, replica.catalog_time().max(wall_now())).ok()
 }
 
 #[allow(clippy::cast_precision_loss, reason = "gauges are floating point; 53 bits of bytes are 8 PiB")]

@@ -6,12 +6,9 @@ use pacsvault_coordinator::{GetQuery, PutHeader};
 use pacsvault_model::{
     catalog::{
         CommittedVersion,
-        command::Attribute,
-        govern::{
-            Govern,
-            bucket::{Kind, parts_prefix},
-            past::Point,
-        },
+        buckets::{Kind, parts_prefix},
+        command::{Attribute, Govern},
+        history::Point,
     },
     documents::{DELETE_MARKER, SCRATCH},
     ids::{Extent, VersionNumber},

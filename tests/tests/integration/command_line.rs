@@ -19,7 +19,7 @@ use pacsvault_client::{
 use pacsvault_coordinator::PutHeader;
 use pacsvault_harness::output;
 use pacsvault_model::{
-    catalog::govern::bucket::{Kind, parts_prefix},
+    catalog::buckets::{Kind, parts_prefix},
     documents::{DELETE_MARKER, SCRATCH},
     wire::v1,
 };

@@ -12,7 +12,7 @@ use std::{
 use anyhow::{Context, ensure};
 use pacsvault_client::Source;
 use pacsvault_coordinator::{GetQuery, PutHeader};
-use pacsvault_model::{catalog::govern::Govern, ids::ObjectKey, wire::v1};
+use pacsvault_model::{catalog::command::Govern, ids::ObjectKey, wire::v1};
 use pacsvault_ports::peer::Request;
 use pacsvault_testkit::{Operator, PATIENCE, TestCluster, history::Content};
 

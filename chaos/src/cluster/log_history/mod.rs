@@ -14,7 +14,7 @@ use std::{
 
 use pacsvault_consensus::log_store::commands_of;
 use pacsvault_model::{
-    catalog::{Command, CommittedVersion, govern::Govern},
+    catalog::{Command, CommittedVersion, command::Govern},
     ids::{LogIndex, ObjectKey, StripeIndex, Term, VersionNumber, VolumeId, WallMillis, WriteId},
     layout::VolumeState,
     limits::WRITE_WINDOW_MILLIS,

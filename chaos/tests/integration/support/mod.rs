@@ -8,7 +8,7 @@ use pacsvault_chaos::{
     scenario::{Fault, Scenario},
 };
 use pacsvault_model::{
-    catalog::govern::Govern,
+    catalog::command::Govern,
     layout::{Layout, NodeState},
     origin::{Origin, Principal, RequestId},
     wire::{Proposal, v1},

@@ -6,7 +6,7 @@ use pacsvault_backup::{
     job::Job,
     run::{Options, Saved},
 };
-use pacsvault_model::{catalog::govern::report::Kind, ids::Span};
+use pacsvault_model::{catalog::reports::Kind, ids::Span};
 use pacsvault_ports::peer::ErrorCode;
 use serde_json::json;
 use tokio::runtime::Handle;

@@ -15,7 +15,7 @@ use pacsvault_backup::{
     verify::Share,
 };
 use pacsvault_model::{
-    catalog::govern::report::Kind,
+    catalog::reports::Kind,
     ids::{Date, Span, Tenant, Uid},
 };
 use pacsvault_ports::peer::ErrorCode;

@@ -1,6 +1,6 @@
 //! The `backup status` and `backup retire` commands.
 
-use pacsvault_model::{catalog::govern::report::Kind, wire::v1};
+use pacsvault_model::{catalog::reports::Kind, wire::v1};
 use pacsvault_ports::peer::ErrorCode;
 use pacsvault_runtime::wall_now;
 use pacsvault_view::way_back;

@@ -15,7 +15,7 @@ use pacsvault_backup::{
 };
 use pacsvault_client::Client;
 use pacsvault_media::Medium;
-use pacsvault_model::catalog::govern::report::Kind;
+use pacsvault_model::catalog::reports::Kind;
 use pacsvault_ports::peer::ErrorCode;
 use serde_json::json;
 use tokio::runtime::Handle;

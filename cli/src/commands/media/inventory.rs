@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, time::Instant};
 use pacsvault_client::Client;
 use pacsvault_media::{Error, Medium, register};
 use pacsvault_model::{
-    catalog::govern::report::State,
+    catalog::reports::State,
     ids::{Extent, Uid},
     wire::v1,
 };

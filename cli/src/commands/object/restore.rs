@@ -12,10 +12,7 @@ use indicatif::ProgressBar;
 use pacsvault_client::{Client, correction::corrected_attributes};
 use pacsvault_dicom::patient_label;
 use pacsvault_model::{
-    catalog::{
-        Command,
-        govern::{Govern, past::Point},
-    },
+    catalog::{Command, command::Govern, history::Point},
     ids::{Extent, ObjectKey, VersionNumber, WallMillis},
     wire::{parse, v1},
 };

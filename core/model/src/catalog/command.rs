@@ -1,33 +1,18 @@
-//! Commands: everything that can change the catalog, and what each can answer.
-
-use std::collections::BTreeMap;
+//! The commands that can change the catalog, and their outcomes.
 
 use bytes::Bytes;
 
-use super::{
-    govern::{BUCKETS_VERSION, Govern, HISTORY_VERSION, bucket},
-    lease::Lease,
-    staged::{STAGING_VERSION, Settle, Stage},
-};
-use crate::{
-    encryption::{Details, Encryption, Salt},
-    ids::{
-        ClusterId, Digest, Incarnation, LayoutVersion, LogIndex, NodeId, NodeName, ObjectKey, ProfileName, ShardIndex,
-        SiteName, Span, StripeIndex, Tenant, Term, Uid, VersionNumber, VolumeId, WallMillis, WriteId,
-    },
-    layout::{DurabilityTarget, Failures, NodeState, Profile, Roles, VolumeState, profile::Code},
-    limits::DETAILS_BYTES_MAX,
-    origin::Origin,
-    shard::ShardId,
-    wire::v1,
-};
+use crate::{catalog::{audit::Accessed, buckets::{Change, Put}, history::Point, recovery, reports::Report, retention::Pseudonym, shares::Share, staged::{STAGING_VERSION, Settle, Stage}, tiering}, cluster_version::{BUCKETS_VERSION, GOVERNANCE_VERSION, HISTORY_VERSION}, encoding::v1, ids::{ClusterId, Digest, Extent, Incarnation, LogIndex, NodeId, NodeName, ObjectKey, ProfileName, ShardIndex, SiteName, Span, StripeIndex, Tenant, Uid, VersionNumber, VolumeId, WallMillis, WriteId}, layout::{NodeState, Profile, Roles, VolumeState}, policy::Policy, shard::ShardId};
+
+
+pub use super::record::{CommitRecord, CommittedVersion, Deletion, Moved, StripeRecord};
+pub use crate::attribute::Attribute;
 
 /// The newest version of commands and formats that this build understands; [`Command::version`] is never above it.
 pub const COMMANDS_VERSION: u32 = 5;
 
 /// A change to the catalog.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Command {
     /// First command of a cluster: its identity and profiles.
     InitCluster {
@@ -158,9 +143,9 @@ pub enum Command {
     /// Access, audit and retention.
     Govern(Box<Govern>),
     /// A seal as S3 means it.
-    Put(Box<bucket::Put>),
+    Put(Box<Put>),
     /// A change of a bucket, or of something in it.
-    Bucket(Box<bucket::Change>),
+    Bucket(Box<Change>),
 }
 
 impl Command {
@@ -236,25 +221,6 @@ pub struct Replace {
     pub replaces: WriteId,
 }
 
-/// What became of one stripe's shards after it was sealed.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Moved {
-    /// Entry of the last relocation: the authority under which stale copies are swept.
-    pub index: LogIndex,
-    /// Where shards were before their last move, or where a staged seal placed them whose holder was not heard. Such a copy may be
-    /// there, or not. At most one per shard.
-    pub former: BTreeMap<ShardIndex, VolumeId>,
-}
-
-/// The entry that deleted a version, or replaced it by another encoding.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Deletion {
-    /// The authority under which its shards are swept.
-    pub index: LogIndex,
-    /// Who asked for it.
-    pub origin: Origin,
-}
-
 /// What is encrypted with a key of its tenant.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Wrapped {
@@ -303,130 +269,6 @@ pub struct JoinNode {
     pub volumes: Vec<(VolumeId, u64)>,
     /// Highest command and format version it understands.
     pub version: u32,
-}
-
-/// The size, checksum and shard placement of one stripe in a [`CommitRecord`].
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct StripeRecord {
-    /// The size of the encrypted stripe in bytes. See [`crate::encryption::content_bytes`].
-    pub stripe_bytes: u64,
-    /// The salt used to derive the stripe's encryption key from the content key.
-    pub salt: Salt,
-    /// The Merkle root of all `k + m` shard digests.
-    pub shard_root: Digest,
-    /// The volume of each of the `k + m` shards, in `ShardIndex` order. A degraded stripe may list a volume twice.
-    pub placement: Vec<VolumeId>,
-    /// A bitmask in which bit `i` is set if shard `i` is durable on `placement[i]`. Repair rebuilds the other shards.
-    pub persisted: u32,
-}
-
-/// A DICOM attribute that is stored as text for listing and search.
-#[derive(Clone, PartialEq, Eq)]
-pub struct Attribute {
-    /// The DICOM tag, encoded as `(group << 16) | element`.
-    pub tag: u32,
-    /// The value, in the default character repertoire or UTF-8. Multiple values are separated by a backslash.
-    pub value: String,
-}
-
-impl std::fmt::Debug for Attribute {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "({:04X},{:04X}) <redacted>", self.tag >> 16, self.tag & 0xffff)
-    }
-}
-
-/// A request to commit a write whose shards have been stored, making it visible as a version of an object.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct CommitRecord {
-    /// The ID of the write to commit.
-    pub write_id: WriteId,
-    /// The key of the object. For a document, a digest replaces the document name.
-    pub key: ObjectKey,
-    /// The size of the content in bytes.
-    pub size_bytes: u64,
-    /// A keyed hash of the object key and the content digest. It identifies identical content under the same object key
-    /// without revealing the digest.
-    pub content_id: Digest,
-    /// The name of the storage profile that the coordinator used.
-    pub profile: ProfileName,
-    /// The version of the storage profile that the coordinator used.
-    pub profile_version: u32,
-    /// The erasure code used for the write. It must match the profile's code.
-    pub code: Code,
-    /// The version of the cluster layout used to place the shards.
-    pub layout: LayoutVersion,
-    /// The stripes, in content order. There is at least one, even if the content is empty.
-    pub stripes: Vec<StripeRecord>,
-    /// The media type of the content, such as `application/dicom`.
-    pub media_type: String,
-    /// The encryption parameters and the encrypted metadata.
-    pub encryption: Encryption,
-    /// Whether to reject the write if it does not meet the profile's durability target.
-    pub strict: bool,
-    /// The name of the coordinator, which is the subject of the certificate that signs the receipt.
-    pub coordinator: String,
-}
-
-impl CommitRecord {
-    /// Returns the minimum command version required to read this record.
-    fn version(&self) -> u32 {
-        match self.encryption.compressed {
-            _ if self.key.object().is_some() && self.encryption.details.len() > DETAILS_BYTES_MAX => BUCKETS_VERSION,
-            Some(_) => HISTORY_VERSION,
-            None => 1,
-        }
-    }
-}
-
-/// A committed version of an object, as stored in the catalog.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct CommittedVersion {
-    /// The commit record of the write that created this version.
-    pub commit: CommitRecord,
-    /// The version number assigned by the catalog.
-    pub version: VersionNumber,
-    /// If this is a current version that was restored, the highest version number that may exist under the same key.
-    pub highest: Option<VersionNumber>,
-    /// The Object Lock settings and tags. They apply only to objects in a bucket.
-    pub settings: v1::VersionSettings,
-    /// The failure scenarios that the version tolerated at commit time, strongest first.
-    pub durability: Vec<Failures>,
-    /// Whether `durability` falls short of `durability_target`.
-    pub degraded: bool,
-    /// The durability target of the profile's latest version at commit time.
-    pub durability_target: DurabilityTarget,
-    /// The Raft term of the log entry that committed the write.
-    pub term: Term,
-    /// The Raft index of the log entry that committed the write.
-    pub index: LogIndex,
-    /// The catalog time of the commit.
-    pub time: WallMillis,
-    /// The origin of the write request.
-    pub origin: Origin,
-    /// Set if a logged deletion or replacement marked this version, allowing garbage collection of its shards.
-    pub deleted: Option<Deletion>,
-    /// The stripes that have been relocated since the commit.
-    pub moved: BTreeMap<StripeIndex, Moved>,
-    /// The decrypted metadata, or `None` if the record has not been decrypted.
-    pub details: Option<Details>,
-}
-
-impl CommittedVersion {
-    /// Returns the object key. A document's original name is included only if the record has been decrypted.
-    pub fn key(&self) -> ObjectKey {
-        let document = self.details.as_ref().and_then(|details| details.document.clone());
-        document.map_or_else(|| self.commit.key.clone(), |name| self.commit.key.with_document(name))
-    }
-
-    /// Returns the BLAKE3 digest of the content, or `None` if the record has not been decrypted.
-    pub fn digest(&self) -> Option<Digest> {
-        self.details.as_ref().map(|details| details.digest)
-    }
-
-    /// Returns the DICOM attributes, or an empty slice if the record has not been decrypted.
-    pub fn attributes(&self) -> &[Attribute] {
-        self.details.as_ref().map_or(&[], |details| &details.attributes)
-    }
 }
 
 /// Why `apply` refused a command. Each is final for this proposal.
@@ -574,4 +416,101 @@ pub enum Outcome {
     },
     /// Refused.
     Rejected(Rejection),
+}
+
+/// A change of access, audit or retention.
+#[derive(Debug, Clone, PartialEq)]
+pub enum Govern {
+    /// Replaces the policy whose version it has.
+    SetPolicy(Policy),
+    /// Somebody is shown something, or was refused.
+    Record(Accessed),
+    /// What the rules say of a study.
+    Retain {
+        /// Which study.
+        extent: Extent,
+        /// As it was after this entry.
+        seen: LogIndex,
+        /// By which policy.
+        policy_version: u64,
+        /// Its patients and dates.
+        found: v1::Retention,
+    },
+    /// Places the hold of this name, with an encrypted reason.
+    Hold(Extent, String, Bytes),
+    /// Ends the hold of this name.
+    Release(Extent, String),
+    /// Takes up to [`super::trash::VERSIONS_AT_ONCE`] versions out of the trash.
+    Restore(Extent),
+    /// Gives up as many now.
+    Purge(Extent),
+    /// Makes an earlier version the current one.
+    Revert(ObjectKey, Point),
+    /// Destroys the keys of a study that is deleted.
+    Erase(Extent),
+    /// Moves a study towards the cold tier, or back.
+    Tier(Extent, tiering::Step),
+    /// Lets a tenant delete again after a burst.
+    Resume(Tenant),
+    /// Lets the origin read this patient's studies, for an encrypted reason.
+    Emergency(Tenant, Pseudonym, Bytes),
+    /// Makes a share.
+    Share(Box<Share>),
+    /// Ends the share of this study with this id.
+    Unshare(Extent, String),
+    /// A step of a recovery from a backup.
+    Recover(recovery::Step),
+    /// How a backup, a verification, a drill or a medium has turned out.
+    Report(Report),
+    /// Asks for a second person's approval.
+    Request(Vec<Command>),
+    /// Carries out the request with this digest.
+    Approve(Digest),
+    /// Forgets it.
+    Decline(Digest),
+    /// So many milliseconds have passed since the retention clock showed this. Does what is due.
+    Tick(WallMillis, u64),
+}
+
+impl Eq for Govern {}
+
+impl Govern {
+    /// The version of commands that has brought it.
+    pub fn version(&self) -> u32 {
+        match self {
+            Self::SetPolicy(policy) => policy.commands_version(),
+            Self::Recover(step) => step.version(),
+            Self::Revert(..) | Self::Report(_) | Self::Share(_) | Self::Unshare(..) | Self::Tier(..) => HISTORY_VERSION,
+            Self::Request(commands) => commands.iter().map(Command::version).fold(GOVERNANCE_VERSION, u32::max),
+            Self::Record(_)
+            | Self::Retain { .. }
+            | Self::Hold(..)
+            | Self::Release(..)
+            | Self::Restore(_)
+            | Self::Purge(_)
+            | Self::Erase(_)
+            | Self::Resume(_)
+            | Self::Emergency(..)
+            | Self::Approve(_)
+            | Self::Decline(_)
+            | Self::Tick(..) => GOVERNANCE_VERSION,
+        }
+    }
+}
+
+impl From<Govern> for Command {
+    fn from(govern: Govern) -> Self {
+        Self::Govern(Box::new(govern))
+    }
+}
+
+/// Who may be stopped, and for how long that holds.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Lease {
+    /// Which node.
+    pub node: NodeId,
+    /// When the process began that is to be stopped, by its own clock: one that began at another time is its successor.
+    pub began: WallMillis,
+    /// Catalog time from which on it holds no more, whether the node is back or not.
+    pub until: WallMillis,
 }

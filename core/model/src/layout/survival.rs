@@ -20,7 +20,7 @@
 //! `{s, n}`. This holds on every topology. The converse implications (two nodes for a site) depend on the
 //! topology and are never assumed.
 
-use std::{cmp::Reverse, fmt};
+use std::{cmp::Reverse, collections::BTreeSet, fmt};
 
 use super::{DurabilityTarget, Failures, Layout};
 use crate::{
@@ -470,3 +470,22 @@ impl Losses {
 #[cfg(test)]
 #[path = "survival_tests.rs"]
 mod tests;
+
+/// The strongest failure sets that all claims cover, strongest first.
+pub fn common(claims: BTreeSet<Vec<Failures>>) -> Vec<Failures> {
+    if claims.len() <= 1 {
+        return claims.into_iter().next().unwrap_or_default();
+    }
+    let most = |of: fn(&Failures) -> u8| claims.iter().flatten().map(of).max().unwrap_or(0);
+    // A claim {s, n} covers up to s + n nodes ([`covers`]), so no common set lies outside this grid.
+    let (sites, nodes) = (most(|one| one.sites), most(|one| one.sites.saturating_add(one.nodes)));
+    let grid = (0..=sites).rev().flat_map(|sites| (0..=nodes).rev().map(move |nodes| Failures { sites, nodes }));
+    let mut strongest: Vec<Failures> = Vec::new();
+    for candidate in grid {
+        let one = DurabilityTarget::one(candidate);
+        if !covers(&strongest, &one) && claims.iter().all(|claim| covers(claim, &one)) {
+            strongest.push(candidate);
+        }
+    }
+    strongest
+}

@@ -7,9 +7,8 @@ use std::collections::BTreeSet;
 
 use super::{Need, Policy, Within, check_label, ensure};
 use crate::{
-    catalog::govern::bucket::STUDIES,
-    ids::{BucketName, Tenant},
-    wire::{Parsed, text, v1},
+    encoding::{Parsed, text, v1},
+    ids::{BucketName, STUDIES, Tenant},
 };
 
 /// The kind of the subjects of key pairs: a door, which gateways name once they have checked a signature.

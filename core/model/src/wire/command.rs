@@ -11,8 +11,8 @@ use super::{
 use crate::{
     catalog::{
         Lease,
+        buckets::{Change, Put},
         command::{Command, DrainTarget, JoinNode, Outcome, Rejection, Relocate, Replace, Rewrap, SharedName, Wrapped},
-        govern::bucket::{Change, Put},
         query::{Outdated, OutdatedPage},
         staged::{Settle, Stage, Verdict},
     },

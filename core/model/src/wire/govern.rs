@@ -4,7 +4,7 @@ use v1::governance_command::Kind;
 
 use super::{Invalid, Parsed, fixed, parse, parse_all, raw, required, text, v1};
 use crate::{
-    catalog::govern::{Accessed, Govern, Pseudonym, past::Point, tier::Step},
+    catalog::{audit::Accessed, command::Govern, history::Point, retention::Pseudonym, tiering::Step},
     ids::{Digest, LogIndex, VersionNumber, WallMillis},
 };
 

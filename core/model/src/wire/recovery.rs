@@ -4,7 +4,7 @@ use v1::recover::{self, Step as Kind};
 
 use super::{Invalid, Parsed, fixed, parse, raw, required, text, v1};
 use crate::{
-    catalog::govern::recovery::{Step, Stored},
+    catalog::recovery::{Step, Stored},
     ids::{Digest, ObjectKey, VersionNumber, WallMillis},
     policy::check_label,
 };

@@ -27,7 +27,7 @@ use crate::{
 };
 
 /// How a stripe names its volumes: by list when it travels, by interned id when it is stored.
-pub(crate) enum Placed<'a> {
+pub enum Placed<'a> {
     /// As in the seal.
     ByVolumes,
     /// One id per stripe.
@@ -35,7 +35,7 @@ pub(crate) enum Placed<'a> {
 }
 
 /// Looks a stored placement up. A travelling message must not need it: pass [`no_placements`].
-pub(crate) type Resolve<'a, E> = &'a mut dyn FnMut(PlacementId) -> Result<Vec<VolumeId>, E>;
+pub type Resolve<'a, E> = &'a mut dyn FnMut(PlacementId) -> Result<Vec<VolumeId>, E>;
 
 pub(crate) fn no_placements(id: PlacementId) -> Parsed<Vec<VolumeId>> {
     Err(Invalid::new("stripes.placement", format!("expected a list of volumes, got placement ID {id}")))
@@ -175,7 +175,8 @@ impl TryFrom<v1::Deletion> for Deletion {
     }
 }
 
-pub(crate) fn moved_message((stripe, moved): (&StripeIndex, &Moved)) -> v1::MovedStripe {
+/// Converts the relocation state of a stripe to its message.
+pub fn moved_message((stripe, moved): (&StripeIndex, &Moved)) -> v1::MovedStripe {
     v1::MovedStripe {
         stripe: stripe.0,
         index: moved.index.0,
@@ -184,7 +185,8 @@ pub(crate) fn moved_message((stripe, moved): (&StripeIndex, &Moved)) -> v1::Move
     }
 }
 
-pub(crate) fn moved(message: &v1::MovedStripe) -> Parsed<(StripeIndex, Moved)> {
+/// Parses the relocation state of a stripe.
+pub fn moved(message: &v1::MovedStripe) -> Parsed<(StripeIndex, Moved)> {
     let volumes = volume_ids("moved.volumes", &message.volumes)?;
     if volumes.len() != message.shards.len() {
         return Err(Invalid::new("moved", "must contain the same number of shards and volumes"));
@@ -193,7 +195,8 @@ pub(crate) fn moved(message: &v1::MovedStripe) -> Parsed<(StripeIndex, Moved)> {
     Ok((StripeIndex(message.stripe), Moved { index: LogIndex(message.index), former }))
 }
 
-pub(crate) fn stored_message(sealed: &CommittedVersion, placed: &Placed<'_>) -> v1::StoredVersion {
+/// Converts a version to its message, with placements written as `placed` specifies.
+pub fn stored_message(sealed: &CommittedVersion, placed: &Placed<'_>) -> v1::StoredVersion {
     v1::StoredVersion {
         commit: Some(seal_message(&sealed.commit, placed)),
         version: sealed.version.0,
@@ -212,10 +215,8 @@ pub(crate) fn stored_message(sealed: &CommittedVersion, placed: &Placed<'_>) -> 
     }
 }
 
-pub(crate) fn stored<E: From<Invalid>>(
-    message: v1::StoredVersion,
-    resolve: Resolve<'_, E>,
-) -> Result<CommittedVersion, E> {
+/// Parses a version, using the callback to resolve placement IDs to volumes.
+pub fn stored<E: From<Invalid>>(message: v1::StoredVersion, resolve: Resolve<'_, E>) -> Result<CommittedVersion, E> {
     Ok(CommittedVersion {
         commit: seal(required("commit", message.commit)?, resolve)?,
         version: VersionNumber(message.version),

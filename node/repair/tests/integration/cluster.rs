@@ -3,8 +3,9 @@
 
 use std::time::Duration;
 
+use pacsvault_catalog::repair;
 use pacsvault_model::{
-    catalog::{Command, Outcome, command::DrainTarget, query},
+    catalog::{Command, Outcome, command::DrainTarget},
     health::{Loss, Tier, report::Health},
     ids::WriteId,
     layout::NodeState,
@@ -58,7 +59,7 @@ async fn a_stripe_that_is_lost_is_quarantined_and_blocks_no_other() {
     world.shards().retain(|(volume, shard), _| shard.instance != lost || *volume == crate::support::volume(3));
     let healers = world.run_all();
     until("the others are whole", || good.iter().all(|id| world.is_whole(*id))).await;
-    until("it is quarantined", || query::quarantined(&world.catalog().state, 10).unwrap().1 == 1).await;
+    until("it is quarantined", || repair::quarantined(&world.catalog().state, 10).unwrap().1 == 1).await;
     let health = until_told(&healers[0], "it is told", |health| health.quarantined_total == 1).await;
     assert!(health.quarantined[0].reason.contains("1 of the 4 required shards"), "{:?}", health.quarantined);
 }

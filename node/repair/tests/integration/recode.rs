@@ -3,8 +3,9 @@
 
 use std::{sync::Arc, time::Duration};
 
+use pacsvault_catalog::objects;
 use pacsvault_model::{
-    catalog::{Command, CommittedVersion, Outcome, query},
+    catalog::{Command, CommittedVersion, Outcome},
     ids::{ProfileName, VersionNumber},
     layout::{DurabilityTarget, Failures, Profile, profile::Code},
 };
@@ -43,7 +44,7 @@ fn world() -> Arc<World> {
 fn versions(world: &World, number: u64) -> Vec<CommittedVersion> {
     let key = catalog::key(&format!("main/1.2/1.3/1.4.{number}"));
     let state = &world.catalog().state;
-    let one = |version| query::lookup(state, &key, Some(VersionNumber(version))).unwrap();
+    let one = |version| objects::lookup(state, &key, Some(VersionNumber(version))).unwrap();
     (1..=4).filter_map(one).collect()
 }
 

@@ -12,9 +12,10 @@ use std::{
 
 use bytes::Bytes;
 use futures::channel::oneshot;
+use pacsvault_catalog::objects;
 use pacsvault_consensus::Replica as _;
 use pacsvault_model::{
-    catalog::{Command, Outcome, Relocate, query},
+    catalog::{Command, Outcome, Relocate},
     encryption::content_bytes,
     health::{Pace, report::ScrubAge},
     ids::{NodeId, ShardIndex, StripeIndex, VolumeId, WallMillis},
@@ -187,7 +188,7 @@ fn sealed(replica: &Fake, number: u64) {
 
 fn persisted(replica: &Fake, number: u64) -> u32 {
     let view = replica.view();
-    query::by_instance(view.as_ref(), instance(START, number)).unwrap().unwrap().commit.stripes[0].persisted
+    objects::by_instance(view.as_ref(), instance(START, number)).unwrap().unwrap().commit.stripes[0].persisted
 }
 
 async fn hold(volume: &Volume, number: u64) {

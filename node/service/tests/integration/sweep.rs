@@ -4,9 +4,13 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use bytes::Bytes;
+use pacsvault_catalog::objects;
 use pacsvault_consensus::Replica;
 use pacsvault_model::{
-    catalog::{COMMANDS_VERSION, Command, Outcome, Relocate, command::JoinNode, govern::Govern, query},
+    catalog::{
+        COMMANDS_VERSION, Command, Outcome, Relocate,
+        command::{Govern, JoinNode},
+    },
     checksum::chunk_crcs,
     ids::{Digest, NodeId, ShardIndex, StripeIndex, VolumeId, WallMillis, WriteId},
     layout::{NodeState, VolumeState, profile::Code},
@@ -286,7 +290,7 @@ async fn a_copy_that_somebody_is_about_to_adopt_is_not_swept_however_long_that_t
     assert_eq!(held(&own).await, BTreeSet::from([moved]));
     // One that is too late is refused, and then the copy may go.
     let now = now + 10 * RELOCATE_WINDOW_MILLIS;
-    let sealed = query::by_instance(replica.view().as_ref(), moved).unwrap().unwrap();
+    let sealed = objects::by_instance(replica.view().as_ref(), moved).unwrap().unwrap();
     let persisted = sealed.commit.stripes[0].persisted;
     assert!([ALL, ALL & !1].contains(&persisted), "the member's scrub may have found that its root is made up");
     applied(&replica, now, relocate(moved, volume(0), persisted, spare(0)));

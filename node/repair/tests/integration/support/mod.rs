@@ -1,7 +1,7 @@
 //! Six nodes in one process: one real catalog on a map, volumes on maps, peers that call each other directly.
 #![allow(dead_code, reason = "each test file uses its part")]
 
-#[path = "../../../../../core/model/tests/integration/catalog_support/mod.rs"]
+#[path = "../../../../../node/catalog/tests/integration/catalog_support/mod.rs"]
 pub mod catalog;
 
 use std::{
@@ -15,9 +15,10 @@ use std::{
 
 use bytes::Bytes;
 pub use catalog::{START, instance, volume};
+use pacsvault_catalog::objects;
 use pacsvault_consensus::{Replica, Status};
 use pacsvault_model::{
-    catalog::{Command, CommittedVersion, Outcome, StripeRecord, View, query, staged::Staged},
+    catalog::{Command, CommittedVersion, Outcome, StripeRecord, View, staged::Staged},
     codec::Coder,
     encryption::{SALT_BYTES, content_bytes},
     health::{Cause, Pace, Task, Tier},
@@ -211,7 +212,7 @@ impl World {
 
     /// The record.
     pub fn record(&self, id: WriteId) -> CommittedVersion {
-        query::by_instance(&self.catalog().state, id).expect("readable").expect("stored")
+        objects::by_instance(&self.catalog().state, id).expect("readable").expect("stored")
     }
 
     /// The shards that the record names, if each is there and belongs to the root.
@@ -345,7 +346,7 @@ impl Peer for Wire {
                 }
                 Request::Lookup(lookup) => {
                     let catalog = world.catalog();
-                    let found = query::lookup(&catalog.state, &lookup.key, lookup.version).expect("readable");
+                    let found = objects::lookup(&catalog.state, &lookup.key, lookup.version).expect("readable");
                     Ok(Reply::Lookup(Found { sealed: found.map(Box::new), applied: LogIndex(catalog.index) }))
                 }
                 Request::Layout(_) => Ok(Reply::Layout(world.layout())),

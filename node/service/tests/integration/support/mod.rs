@@ -1,7 +1,7 @@
 //! A node around a replica that is a real catalog on a map, without consensus, and peers that answer as told.
 #![allow(dead_code, reason = "each test file uses its part")]
 
-#[path = "../../../../../core/model/tests/integration/catalog_support/mod.rs"]
+#[path = "../../../../../node/catalog/tests/integration/catalog_support/mod.rs"]
 pub mod catalog;
 
 use std::{

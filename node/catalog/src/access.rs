@@ -1,0 +1,145 @@
+//! The access policy and emergency access.
+//!
+//! **Invariants.** A policy replaces only the version that its author read. A subject cannot change anything after the
+//! entry that blocks it.
+
+use pacsvault_model::{
+    catalog::{Command, Error, Rejection, View, access::differences, command::Govern, retention::Pseudonym},
+    ids::{Extent, Tenant, WallMillis},
+    layout::NodeState,
+    policy::Policy,
+    wire::{frame, open, raw, v1},
+};
+
+use crate::{
+    audit::Event,
+    context::{At, Stop},
+    history,
+    machine::Machine,
+    overlay::Overlay,
+    retention,
+    state::{self, change_state},
+    tables::{Table, name, read, values, within},
+    tiering,
+};
+
+/// How long emergency access lasts.
+const EMERGENCY_MILLIS: u64 = 3_600_000;
+
+/// The policy in force.
+pub fn policy(view: &dyn View) -> Result<Policy, Error> {
+    let stored = read::<v1::Policy>(view, &Table::Policy.key(&[]))?;
+    Ok(stored.map(Policy::try_from).transpose()?.unwrap_or_else(Policy::of_upgraded))
+}
+
+/// Who has emergency access `now`: each subject to one patient of a tenant.
+pub fn emergencies(view: &dyn View, now: WallMillis) -> Result<Vec<v1::EmergencyRecord>, Error> {
+    let mut all: Vec<v1::EmergencyRecord> = values(view, Table::Emergency.key(&[]), usize::MAX)?;
+    all.retain(|one| now.0 < one.until_millis);
+    Ok(all)
+}
+
+impl Machine {
+    /// Refuses all that comes from somebody who is revoked, but for the record of a refusal.
+    pub(crate) fn check_origin(&self, at: At<'_>, command: &Command) -> Result<(), Rejection> {
+        let policy = &self.governed.policy;
+        let is_refusal = matches!(command, Command::Govern(it) if matches!(&**it, Govern::Record(it) if it.refused));
+        if policy.message().blocked.is_empty() || is_refusal {
+            return Ok(());
+        }
+        let subjects = [at.origin.principal.to_string(), at.origin.on_behalf_of.clone()];
+        subjects.into_iter().find(|subject| policy.is_revoked(subject)).map_or(Ok(()), |it| Err(Rejection::Revoked(it)))
+    }
+
+    pub(crate) fn set_policy(&mut self, overlay: &mut Overlay<'_>, at: At<'_>, asked: &Policy) -> Result<(), Stop> {
+        let (old, new) = (&*self.governed.policy, asked.next());
+        if *old == new {
+            return Ok(());
+        }
+        if asked.message().version != old.message().version {
+            return Err(Rejection::NotAllowed(
+                "the policy was modified concurrently; fetch the current policy and apply the change again".to_owned(),
+            )
+            .into());
+        }
+        if let Some(format) = old.message().format.filter(|format| asked.message().format < Some(*format)) {
+            let text = format!(
+                "the new policy is missing `format = {format}`; keep that line in the file, or upgrade the client, \
+                 which would otherwise drop settings that it does not support"
+            );
+            return Err(Rejection::NotAllowed(text).into());
+        }
+        let layout = self.initialised()?;
+        tiering::check_profiles(&new, &layout)?;
+        let mut members = layout.nodes.values().filter(|node| node.state != NodeState::Removed);
+        if let Some(node) = members.find(|node| new.is_revoked(&format!("node/{}", node.name))) {
+            return Err(Rejection::NotAllowed(format!(
+                "cannot block node {}: it is still a cluster member; remove it first",
+                node.name
+            ))
+            .into());
+        }
+        // Whoever chooses the provider can be any person.
+        let is_other_provider = old.message().oidc != new.message().oidc;
+        for tenant in &old.message().tenants {
+            if is_other_provider || self.settings(&tenant.name) != new.settings_in(layout.format, &tenant.name) {
+                self.check_approved(at, &tenant.name)?;
+            }
+        }
+        let is_new = |own: &v1::TenantPolicy| {
+            own.retention_rules.iter().any(|rule| !old.settings(&own.name).rules.contains(rule))
+        };
+        if new.message().tenants.iter().any(is_new) {
+            retention::begin_walk(overlay, at)?;
+        }
+        let version = new.message().version;
+        // A new cluster gets its first policy while it is empty. One that was made again from its volumes gets it last, and has no past.
+        if version == 1 && self.has_history() && state::state(overlay)?.history_millis == 0 {
+            history::begin(overlay, at)?;
+        }
+        let before = if version == 1 { &v1::Policy::default() } else { old.message() };
+        let detail = format!("version {version}: {}", differences(before, new.message()).join("; "));
+        change_state(overlay, |state| {
+            state.policy_version = version;
+            // Before the first policy there are no dates.
+            if version == 1 {
+                state.clock_millis = at.time.0;
+            }
+        })?;
+        overlay.put(Table::Policy.key(&[]), frame(new.message()));
+        self.governed.policy = new.into();
+        self.append(overlay, at, Event::new("set-policy", None, detail));
+        Ok(self.unshare_revoked(overlay, at)?)
+    }
+
+    pub(crate) fn emergency(
+        &mut self,
+        overlay: &mut Overlay<'_>,
+        at: At<'_>,
+        tenant: &Tenant,
+        patient: &Pseudonym,
+        reason: &[u8],
+    ) -> Result<(), Stop> {
+        let studies = retention::studies_of(overlay, tenant, patient)?;
+        if studies.is_empty() {
+            return Err(Rejection::NotFound("study for this patient".to_owned()).into());
+        }
+        for (key, value) in within(overlay, Table::Emergency.key(&[]), usize::MAX)? {
+            if open::<v1::EmergencyRecord>("emergency", &value)?.until_millis <= at.time.0 {
+                overlay.delete(key);
+            }
+        }
+        let (subject, until_millis) = (at.origin.proven(), at.time.0.saturating_add(EMERGENCY_MILLIS));
+        let key = Table::Emergency.key(&[&name(&Extent::all(tenant)), subject.as_bytes()]);
+        let record = v1::EmergencyRecord { tenant: tenant.to_string(), subject, patient: raw(patient), until_millis };
+        overlay.put(key, frame(&record));
+        for (_, study) in studies {
+            self.append(
+                overlay,
+                at,
+                Event { reason, purpose: "emergency", ..Event::new("emergency", Some(study), "") },
+            );
+        }
+        Ok(())
+    }
+}

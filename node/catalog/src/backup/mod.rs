@@ -1,0 +1,4 @@
+//! Backup monitoring and disaster recovery.
+
+pub mod recovery;
+pub mod reports;

@@ -1,0 +1,61 @@
+//! The catalog: the replicated state machine that records what is stored where.
+//!
+//! [`Machine`] applies Raft log entries to an [`Overlay`] over the stored state and dispatches each command to the
+//! module of its feature. Queries are functions of a [`View`](pacsvault_model::catalog::View) in the same modules. The
+//! command and result types are in [`pacsvault_model::catalog`].
+//!
+//! **Invariants.**
+//! - Applying an entry is a function of the state and the entry. It uses no clock, randomness or I/O.
+//! - An unknown command or record format is an error that stops the replica.
+//! - Every rule that protects data is enforced here, for every origin, including nodes. Roles are not checked here,
+//!   because tokens do not enter the log.
+//!
+//! Each module depends only on modules in its own layer or a lower one, without cycles:
+//!
+//! | Layer | Modules |
+//! |---|---|
+//! | Storage | `overlay`, `keys`, `tables`, `context`, [`state`], [`digest`] |
+//! | Records | [`trash`], [`objects`], `derived`, [`studies`], [`audit`], `txn` |
+//! | Rules | [`approval`], [`retention`], [`object_lock`], [`history`], [`tiering`], [`shares`], `durability`, `validation` |
+//! | Versions and layout | `versions`, `cluster`, [`lease`] |
+//! | Operations | [`deletion`], `erasure`, `restore`, [`buckets`], [`access`], [`backup`], `commit`, `reencode`, [`repair`], [`key_rotation`] |
+//! | Dispatch | `command_audit`, `machine` |
+
+pub mod access;
+pub mod approval;
+pub mod audit;
+pub mod backup;
+pub mod buckets;
+mod cluster;
+mod command_audit;
+mod commit;
+mod context;
+pub mod deletion;
+mod derived;
+pub mod digest;
+mod durability;
+mod erasure;
+pub mod history;
+pub mod key_rotation;
+mod keys;
+pub mod lease;
+mod machine;
+pub mod object_lock;
+pub mod objects;
+mod overlay;
+mod reencode;
+pub mod repair;
+mod restore;
+pub mod retention;
+pub mod shares;
+pub mod state;
+pub mod studies;
+mod tables;
+pub mod tiering;
+pub mod trash;
+mod validation;
+mod versions;
+
+pub use keys::FIRST_BYTES;
+pub use machine::Machine;
+pub use overlay::Overlay;
