@@ -56,12 +56,17 @@ const CRATES: &[Crate] = &[
         may_use: &["model", "catalog", "ports", "keys", "volume", "consensus", "repair"],
     },
     Crate { dir: "node/search", name: "search", may_use: &["model", "catalog", "ports", "keys", "dicom", "consensus"] },
-    Crate { dir: "node/governance", name: "governance", may_use: &["model", "catalog", "ports", "keys", "dicom", "consensus"] },
+    Crate {
+        dir: "node/governance",
+        name: "governance",
+        may_use: &["model", "catalog", "ports", "keys", "dicom", "consensus"],
+    },
     Crate {
         dir: "node",
         name: "node",
         may_use: &[
-            "model", "catalog",
+            "model",
+            "catalog",
             "ports",
             "files",
             "keys",
@@ -151,7 +156,8 @@ const CRATES: &[Crate] = &[
         dir: "chaos",
         name: "chaos",
         may_use: &[
-            "model", "catalog",
+            "model",
+            "catalog",
             "ports",
             "keys",
             "coordinator",
@@ -215,7 +221,8 @@ const OWNED: &[(&str, &[&str])] = &[
 ];
 
 /// Words that may not appear in the code (outside tests) of the model, the ports and whatever else the simulator runs.
-const PURE: &[&str] = &["model", "catalog", "ports", "coordinator", "repair", "service", "governance", "volume", "consensus"];
+const PURE: &[&str] =
+    &["model", "catalog", "ports", "coordinator", "repair", "service", "governance", "volume", "consensus"];
 const IMPURE_WORDS: &[&str] = &[
     "Instant::now",
     "SystemTime::now",

@@ -16,7 +16,7 @@ use pacsvault_keys::Keyring;
 use pacsvault_model::{
     catalog::{
         Command, CommitRecord, CommittedVersion, Outcome, Rejection,
-        govern::bucket::Put,
+        buckets::Put,
         staged::{Settle, Stage, Verdict},
     },
     encryption::Details,

@@ -29,7 +29,7 @@ pub struct PutHeader {
     pub declared_digest: Option<Digest>,
     /// The user or system, such as a modality, on whose behalf the object is stored. Empty means the caller itself.
     pub on_behalf_of: String,
-    /// If set, the write uses S3 semantics ([`pacsvault_model::catalog::govern::bucket::Put`]). This is not supported
+    /// If set, the write uses S3 semantics ([`pacsvault_model::catalog::buckets::Put`]). This is not supported
     /// for writes that a node coordinates on the client's behalf.
     pub bucket: Option<v1::PutOptions>,
     /// Attributes that are known only after all content has been received, such as a checksum. Used with `bucket`.

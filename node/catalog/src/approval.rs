@@ -19,10 +19,10 @@ use prost::Message;
 use crate::{
     audit::Event,
     context::{At, Stop},
-    machine::Machine,
     overlay::Overlay,
     tables::{Table, read, values},
     trash,
+    txn::Txn,
 };
 
 /// How long a request waits.
@@ -73,76 +73,81 @@ pub(crate) fn event(action: &'static str, request: &v1::ApprovalRequest) -> Even
     )
 }
 
-impl Machine {
-    /// Refuses what `tenant` wants a second person for.
-    pub(crate) fn check_approved(&self, at: At<'_>, tenant: &str) -> Result<(), Rejection> {
-        if at.asked_by.is_some() || !self.governed.policy.settings(tenant).require_approval {
-            return Ok(());
-        }
-        Err(Rejection::Unapproved(format!("tenant {tenant} requires two-person approval for this operation")))
+/// Refuses what `tenant` wants a second person for.
+pub(crate) fn check_approved(txn: &Txn<'_, '_>, tenant: &str) -> Result<(), Rejection> {
+    if txn.at.asked_by.is_some() || !txn.policy.settings(tenant).require_approval {
+        return Ok(());
     }
+    Err(Rejection::Unapproved(format!("tenant {tenant} requires two-person approval for this operation")))
+}
 
-    pub(crate) fn request(&mut self, overlay: &mut Overlay<'_>, at: At<'_>, commands: &[Command]) -> Result<(), Stop> {
-        let tenant = check(commands)?;
-        let asked = Some(v1::Commands { commands: commands.iter().map(v1::Command::from).collect() });
-        let new = v1::ApprovalRequest {
-            requested_by: at.origin.proven(),
-            until_millis: at.time.0.saturating_add(LASTS_MILLIS),
-            commands: asked,
-            index: at.index.0,
+pub(crate) fn submit(txn: &mut Txn<'_, '_>, commands: &[Command]) -> Result<(), Stop> {
+    let tenant = check(commands)?;
+    let asked = Some(v1::Commands { commands: commands.iter().map(v1::Command::from).collect() });
+    let new = v1::ApprovalRequest {
+        requested_by: txn.at.origin.proven(),
+        until_millis: txn.at.time.0.saturating_add(LASTS_MILLIS),
+        commands: asked,
+        index: txn.at.index.0,
+    };
+    let (mut others, expired): (Vec<_>, Vec<_>) =
+        requests(txn.overlay)?.into_iter().partition(|other| txn.at.time.0 < other.until_millis);
+    others.retain(|other| tenant_of(other).as_ref() == tenant);
+    if others.iter().any(|other| (&other.requested_by, &other.commands) == (&new.requested_by, &new.commands)) {
+        return Ok(());
+    }
+    let bytes: usize = others.iter().chain([&new]).map(Message::encoded_len).sum();
+    if others.len() >= WAITING_MAX || bytes > WAITING_BYTES_MAX {
+        return Err(Rejection::NotAllowed(
+            "too many approval requests are pending; review them with `pacsvault approval list`".to_owned(),
+        )
+        .into());
+    }
+    expired.iter().for_each(|old| txn.overlay.delete(Table::Request.key(&[&digest(old).0])));
+    txn.overlay.put(Table::Request.key(&[&digest(&new).0]), frame(&new));
+    txn.record(event("request-approval", &new));
+    Ok(())
+}
+
+/// An approved request, whose commands the caller must now execute.
+pub(crate) struct Approved {
+    pub requested_by: String,
+    pub commands: Vec<Command>,
+}
+
+/// Checks and records an approval. The caller executes the commands in order and then calls [`complete`]. If one of them
+/// is rejected, the earlier ones stay applied and the request stays pending.
+pub(crate) fn approve(txn: &mut Txn<'_, '_>, digest: Digest) -> Result<Approved, Stop> {
+    let (request, approver) = (waiting(txn.overlay, txn.at, digest)?, txn.at.origin.proven());
+    if approver == request.requested_by || approver.starts_with(PERSON) != request.requested_by.starts_with(PERSON) {
+        let other = if request.requested_by.starts_with(PERSON) {
+            "signed-in user"
+        } else {
+            "certificate, used without signing in"
         };
-        let (mut others, expired): (Vec<_>, Vec<_>) =
-            requests(overlay)?.into_iter().partition(|other| at.time.0 < other.until_millis);
-        others.retain(|other| tenant_of(other).as_ref() == tenant);
-        if others.iter().any(|other| (&other.requested_by, &other.commands) == (&new.requested_by, &new.commands)) {
-            return Ok(());
-        }
-        let bytes: usize = others.iter().chain([&new]).map(Message::encoded_len).sum();
-        if others.len() >= WAITING_MAX || bytes > WAITING_BYTES_MAX {
-            return Err(Rejection::NotAllowed(
-                "too many approval requests are pending; review them with `pacsvault approval list`".to_owned(),
-            )
-            .into());
-        }
-        expired.iter().for_each(|old| overlay.delete(Table::Request.key(&[&digest(old).0])));
-        overlay.put(Table::Request.key(&[&digest(&new).0]), frame(&new));
-        self.append(overlay, at, event("request-approval", &new));
-        Ok(())
+        return Err(Rejection::Unapproved(format!(
+            "this request was made by {} and must be approved by a different {other}",
+            request.requested_by
+        ))
+        .into());
     }
+    if txn.policy.is_revoked(&request.requested_by) {
+        return Err(Rejection::Revoked(request.requested_by).into());
+    }
+    let commands = commands(&request)?;
+    commands.iter().try_for_each(|command| check_same_trash(txn.overlay, command, request.index))?;
+    txn.record(event("approve", &request));
+    Ok(Approved { requested_by: request.requested_by, commands })
+}
 
-    /// Stops at the first command that is refused. Those before it stay done, and the request goes on waiting.
-    pub(crate) fn approve(&mut self, overlay: &mut Overlay<'_>, at: At<'_>, digest: Digest) -> Result<(), Stop> {
-        let (request, approver) = (waiting(overlay, at, digest)?, at.origin.proven());
-        if approver == request.requested_by || approver.starts_with(PERSON) != request.requested_by.starts_with(PERSON)
-        {
-            let other = if request.requested_by.starts_with(PERSON) {
-                "signed-in user"
-            } else {
-                "certificate, used without signing in"
-            };
-            return Err(Rejection::Unapproved(format!(
-                "this request was made by {} and must be approved by a different {other}",
-                request.requested_by
-            ))
-            .into());
-        }
-        if self.governed.policy.is_revoked(&request.requested_by) {
-            return Err(Rejection::Revoked(request.requested_by).into());
-        }
-        let commands = commands(&request)?;
-        commands.iter().try_for_each(|command| check_same_trash(overlay, command, request.index))?;
-        self.append(overlay, at, event("approve", &request));
-        for command in &commands {
-            self.audited(overlay, At { asked_by: Some(&request.requested_by), ..at }, command)?;
-        }
-        overlay.delete(Table::Request.key(&[&digest.0]));
-        Ok(())
-    }
+/// Removes a request whose commands have all been executed.
+pub(crate) fn complete(overlay: &mut Overlay<'_>, digest: Digest) {
+    overlay.delete(Table::Request.key(&[&digest.0]));
+}
 
-    pub(crate) fn decline(&mut self, overlay: &mut Overlay<'_>, at: At<'_>, digest: Digest) -> Result<(), Stop> {
-        let request = waiting(overlay, at, digest)?;
-        overlay.delete(Table::Request.key(&[&digest.0]));
-        self.append(overlay, at, event("decline", &request));
-        Ok(())
-    }
+pub(crate) fn decline(txn: &mut Txn<'_, '_>, digest: Digest) -> Result<(), Stop> {
+    let request = waiting(txn.overlay, txn.at, digest)?;
+    txn.overlay.delete(Table::Request.key(&[&digest.0]));
+    txn.record(event("decline", &request));
+    Ok(())
 }

@@ -17,7 +17,6 @@ use pacsvault_model::{
 
 use crate::{
     context::At,
-    machine::Machine,
     objects::read_instance,
     overlay::Overlay,
     tables::{self, Table, name, read},
@@ -59,7 +58,40 @@ impl<'a> Event<'a> {
     }
 }
 
-impl Machine {
+/// The writer of the audit log. It keeps the Merkle tree of all records in memory.
+#[derive(Default)]
+pub(crate) struct AuditLog {
+    tree: Tree,
+}
+
+impl AuditLog {
+    pub(crate) fn load(view: &dyn View) -> Result<Self, Error> {
+        Ok(Self { tree: tree(view, size(view)?)? })
+    }
+
+    /// Returns the number of records.
+    pub(crate) fn size(&self) -> u64 {
+        self.tree.size()
+    }
+
+    /// Shortens the log to the records that `prefix` covers, and returns the removed records with their encrypted reasons.
+    /// Only a disaster recovery may call this, and it must append the returned records again.
+    pub(crate) fn truncate(
+        &mut self,
+        overlay: &mut Overlay<'_>,
+        prefix: Tree,
+    ) -> Result<Vec<(Record, Vec<u8>)>, Error> {
+        let one = |number| {
+            let record = record(overlay, number)?.0;
+            let reason = reason(overlay, &record)?.unwrap_or_default();
+            record.extent().iter().for_each(|about| overlay.delete(trail_key(about, number)));
+            Ok((record, reason))
+        };
+        let removed = (prefix.size()..self.size()).map(one).collect::<Result<_, Error>>()?;
+        self.tree = prefix;
+        Ok(removed)
+    }
+
     pub(crate) fn record_access(
         &mut self,
         overlay: &mut Overlay<'_>,
@@ -77,10 +109,7 @@ impl Machine {
     }
 
     pub(crate) fn append(&mut self, overlay: &mut Overlay<'_>, at: At<'_>, event: Event<'_>) {
-        if !self.is_governed() {
-            return;
-        }
-        let number = self.governed.tree.size();
+        let number = self.tree.size();
         let record = Record {
             number,
             time: Date(at.time).to_string(),
@@ -101,8 +130,8 @@ impl Machine {
 
     /// Adds the line of the next record.
     pub(crate) fn push(&mut self, overlay: &mut Overlay<'_>, about: Option<&Extent>, line: Vec<u8>, reason: &[u8]) {
-        let number = self.governed.tree.size();
-        self.governed.tree.push(1, leaf_hash(&line), |count, root| {
+        let number = self.tree.size();
+        self.tree.push(1, leaf_hash(&line), |count, root| {
             if count >= SUBTREE_MIN {
                 overlay.put(subtree_key(number + 1, count), root.0.to_vec());
             }
@@ -112,17 +141,6 @@ impl Machine {
             overlay.put(trail_key(about, number), reason.to_vec());
         }
     }
-}
-
-/// The last records with their reasons, for a recovery, which puts others in their place and adds them again.
-pub(crate) fn take(overlay: &mut Overlay<'_>, range: Range<u64>) -> Result<Vec<(Record, Vec<u8>)>, Error> {
-    let one = |number| {
-        let record = record(overlay, number)?.0;
-        let reason = reason(overlay, &record)?.unwrap_or_default();
-        record.extent().iter().for_each(|about| overlay.delete(trail_key(about, number)));
-        Ok((record, reason))
-    };
-    range.map(one).collect()
 }
 
 /// Erases the reasons of all records about a study.

@@ -5,37 +5,76 @@ use std::collections::BTreeSet;
 
 use pacsvault_model::{
     catalog::{
-        Command, CommittedVersion, Error, View,
+        Command, CommittedVersion, Error, Outcome, Rejection, View,
         audit::Accessed,
         command::{DrainTarget, Govern, Wrapped},
+        staged::StagedCommit,
     },
     documents::{CORRECTION, is_disposable},
     ids::Extent,
     layout::{NodeState, VolumeState},
 };
 
-use crate::{audit::Event, context::At, machine::Machine, overlay::Overlay, retention};
+use crate::{
+    approval,
+    audit::Event,
+    context::{At, Stop},
+    objects, retention, tiering,
+    txn::Txn,
+};
 
-impl Machine {
-    pub(crate) fn stored(
-        &mut self,
-        overlay: &mut Overlay<'_>,
-        at: At<'_>,
-        sealed: &CommittedVersion,
-    ) -> Result<(), Error> {
-        let seal = &sealed.commit;
-        if !is_disposable(&seal.media_type) {
-            retention::note_grown(overlay, at, &Extent::of(&seal.key));
-            self.note_used(overlay, At { origin: &sealed.origin, ..at }, &Extent::of(&seal.key))?;
+/// Records the outcome of `command`. `confirmed` is the staged commit that the command was to confirm, if any.
+pub(crate) fn record_outcome(
+    txn: &mut Txn<'_, '_>,
+    command: &Command,
+    outcome: &Result<Outcome, Stop>,
+    confirmed: Option<&StagedCommit>,
+) -> Result<(), Error> {
+    match (command, outcome, confirmed) {
+        (Command::Commit(_) | Command::Put(_), Ok(Outcome::Sealed { sealed, first: true }), _) => {
+            record_commit(txn, sealed)?
         }
-        let action = if seal.media_type == CORRECTION { "correct" } else { "store" };
-        self.append(overlay, At { origin: &sealed.origin, ..at }, Event::of_version(action, &seal.key, sealed.version));
-        Ok(())
+        (_, Ok(_), Some(staged)) => record_commit(txn, &staged.record)?,
+        (Command::Replace(replace), Ok(Outcome::Sealed { first: true, .. }), _) => {
+            objects::note_replaced(txn.overlay, &Extent::of(&replace.seal.key), replace.replaces);
+            txn.record(Event::of_version("re-encode", &replace.seal.key, replace.version));
+        }
+        (_, Ok(_), None) => done(txn.overlay, command)?.into_iter().for_each(|event| txn.record(event)),
+        (
+            _,
+            Err(Stop::Refuse(
+                Rejection::Held(_) | Rejection::Retained(_) | Rejection::Stopped(_) | Rejection::TrashFull(_),
+            )),
+            _,
+        ) => {
+            refusal(command).iter().try_for_each(|refused| txn.audit.record_access(txn.overlay, txn.at, refused))?;
+        }
+        (Command::Govern(govern), Err(Stop::Refuse(Rejection::Unapproved(_) | Rejection::Revoked(_))), _) => {
+            if let Govern::Approve(digest) = **govern
+                && let Some(request) = approval::request(txn.overlay, digest)?
+            {
+                txn.record(Event { refused: true, ..approval::event("approve", &request) });
+            }
+        }
+        (_, Err(_), _) => {}
     }
+    Ok(())
+}
+
+fn record_commit(txn: &mut Txn<'_, '_>, sealed: &CommittedVersion) -> Result<(), Error> {
+    let seal = &sealed.commit;
+    let writer = At { origin: &sealed.origin, ..txn.at };
+    if !is_disposable(&seal.media_type) {
+        retention::note_grown(txn.overlay, txn.at, &Extent::of(&seal.key));
+        tiering::note_used(&mut txn.with(writer), &Extent::of(&seal.key))?;
+    }
+    let action = if seal.media_type == CORRECTION { "correct" } else { "store" };
+    txn.with(writer).record(Event::of_version(action, &seal.key, sealed.version));
+    Ok(())
 }
 
 /// Records of an accepted command that does not write its own.
-pub(crate) fn done(view: &dyn View, command: &Command) -> Result<Vec<Event<'static>>, Error> {
+fn done(view: &dyn View, command: &Command) -> Result<Vec<Event<'static>>, Error> {
     let of_cluster = |action, detail: String| Ok(vec![Event::new(action, None, detail)]);
     let of_instance = |action, instance| Event::of_instance(view, action, instance).map(Vec::from_iter);
     match command {
@@ -114,7 +153,7 @@ fn volume_state_name(state: VolumeState) -> &'static str {
 }
 
 /// The record of an attempt to remove what must stay.
-pub(crate) fn refusal(command: &Command) -> Option<Accessed> {
+fn refusal(command: &Command) -> Option<Accessed> {
     let (action, extent) = match command {
         Command::Delete { key, .. } => ("delete", Extent::of(key)),
         Command::Put(put) => ("delete", Extent::of(&put.seal.key)),

@@ -5,14 +5,20 @@ use std::cmp::Ordering;
 use pacsvault_model::{
     catalog::{Error, Outcome, View},
     ids::{Digest, LogIndex},
-    wire::{fixed, open, v1},
+    wire::{fixed, frame, open, raw, v1},
 };
 
-use crate::{context::Stop, keys};
+use crate::{context::Stop, keys, overlay::Overlay};
 
 /// Entries whose digests are remembered: checkpoints compare every few seconds, and 4 096 entries of up to 512
 /// commands cover minutes; 4 096 × 60 bytes of state.
-pub(crate) const DIGESTS_REMEMBERED: u64 = 4_096;
+const DIGESTS_REMEMBERED: u64 = 4_096;
+
+/// Stores the digest of the state after entry `index`, replacing the oldest stored digest.
+pub(crate) fn remember(overlay: &mut Overlay<'_>, index: LogIndex, digest: Digest) {
+    let record = v1::DigestAt { index: index.0, digest: raw(&digest.0) };
+    overlay.put_outside_digest(keys::digest(index.0 % DIGESTS_REMEMBERED), frame(&record));
+}
 
 pub(crate) fn compare_digest(view: &dyn View, index: LogIndex, theirs: Digest) -> Result<Outcome, Stop> {
     let Some(bytes) = view.get(&keys::digest(index.0 % DIGESTS_REMEMBERED))? else { return Ok(Outcome::Done) };

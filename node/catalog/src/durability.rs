@@ -19,8 +19,6 @@ use pacsvault_model::{
     },
 };
 
-use crate::machine::Machine;
-
 /// Verdicts kept; each ~600 bytes, so at most ~10 MiB.
 const JUDGEMENTS_CACHED: usize = 16_384;
 
@@ -44,13 +42,13 @@ struct Judged {
 
 /// Remembers judgements while the layout stays: most stripes share few placements.
 #[derive(Default)]
-pub(crate) struct Judgements {
+struct Judgements {
     by_volumes: BTreeMap<Vec<VolumeId>, Vec<Judged>>,
     count: usize,
 }
 
 impl Judgements {
-    pub(crate) fn clear(&mut self) {
+    fn clear(&mut self) {
         *self = Self::default();
     }
 
@@ -88,7 +86,23 @@ pub(crate) struct Worth {
     below_contract: Option<Rejection>,
 }
 
-impl Machine {
+/// All versions of all storage profiles, and a cache of evaluations against the current layout.
+#[derive(Default)]
+pub(crate) struct Durability {
+    profiles: BTreeMap<(ProfileName, u32), Profile>,
+    judgements: Judgements,
+}
+
+impl Durability {
+    pub(crate) fn add_profile(&mut self, profile: &Profile) {
+        self.profiles.insert((profile.name.clone(), profile.version), profile.clone());
+    }
+
+    /// Discards the cached evaluations. It must be called after every change of the layout.
+    pub(crate) fn layout_changed(&mut self) {
+        self.judgements.clear();
+    }
+
     /// The profile that a seal names, and its newest version, which says what is promised.
     pub(crate) fn profiles_of<'a, 'l>(
         &'a self,

@@ -24,12 +24,12 @@ use pacsvault_model::{
 use crate::{
     context::At,
     keys,
-    machine::Machine,
     objects::{self, read_object, read_version, resolve},
     overlay::Overlay,
     state::{change_state, state},
     tables::{Table, extent, name, read, within},
     trash::{self, Trashed},
+    txn::Txn,
 };
 
 /// Objects read at once.
@@ -293,22 +293,20 @@ pub(crate) fn begin(overlay: &mut Overlay<'_>, at: At<'_>) -> Result<(), Error> 
     change_state(overlay, |state| state.history_millis = at.time.0)
 }
 
-impl Machine {
-    /// Notes in the timeline that `after` takes the place of `before` as the current version, at `time`. Of several changes in one
-    /// millisecond the first counts.
-    pub(crate) fn note_change(
-        &self,
-        overlay: &mut Overlay<'_>,
-        (name, time): (&[u8], WallMillis),
-        before: &v1::ObjectRecord,
-        after: Option<&v1::StoredVersion>,
-    ) -> Result<(), Error> {
-        let version = |record: Option<&v1::StoredVersion>| record.map_or(0, |record| record.version);
-        let (row, was) = (timeline(name, time.0), version(before.live.as_ref()));
-        let counts = before.newest > 0 && was != version(after) && before.live.iter().chain(after).any(is_record);
-        if self.has_history() && counts && overlay.get(&row)?.is_none() {
-            overlay.put(row, was.to_be_bytes().to_vec());
-        }
-        Ok(())
+/// Notes in the timeline that `after` takes the place of `before` as the current version, at `time`. Of several changes in one
+/// millisecond the first counts.
+pub(crate) fn note_change(
+    txn: &mut Txn<'_, '_>,
+    name: &[u8],
+    time: WallMillis,
+    before: &v1::ObjectRecord,
+    after: Option<&v1::StoredVersion>,
+) -> Result<(), Error> {
+    let version = |record: Option<&v1::StoredVersion>| record.map_or(0, |record| record.version);
+    let (row, was) = (timeline(name, time.0), version(before.live.as_ref()));
+    let counts = before.newest > 0 && was != version(after) && before.live.iter().chain(after).any(is_record);
+    if txn.has_history() && counts && txn.overlay.get(&row)?.is_none() {
+        txn.overlay.put(row, was.to_be_bytes().to_vec());
     }
+    Ok(())
 }

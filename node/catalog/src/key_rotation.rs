@@ -18,7 +18,7 @@ use pacsvault_model::{
     wire::{fixed, frame, open, parse, required, v1},
 };
 
-use crate::{context::Stop, keys, machine::Machine, objects::live::Record, overlay::Overlay};
+use crate::{context::Stop, keys, objects::live::Record, txn::Txn, versions::Versions};
 
 /// Rows read at once: one with many stripes has megabytes.
 const SCAN_ROWS: usize = 64;
@@ -28,42 +28,39 @@ const PAGE_BYTES: usize = 4 << 20;
 /// Most answers of one page: as many commands fit into one entry.
 const FOUND_MAX: usize = 256;
 
-impl Machine {
-    pub(crate) fn rewrap(&mut self, overlay: &mut Overlay<'_>, rewrap: &Rewrap) -> Result<Outcome, Stop> {
-        self.initialised()?;
-        let (old, new) = (generation(&rewrap.before), generation(&rewrap.after));
-        if rewrap.after.len() != rewrap.before.len() || new < old {
-            return Err(Rejection::Malformed(
-                "the rewrapped key has a different length or an older key generation than the original".to_owned(),
-            )
-            .into());
-        }
-        match &rewrap.what {
-            Wrapped::Key(instance) => {
-                let gone = || Rejection::NotFound(format!("write {instance}"));
-                let mut record = Record::live(overlay, *instance)?.ok_or_else(gone)?;
-                let before = record.message.clone();
-                let encryption = record.message.commit.as_mut().and_then(|seal| seal.encryption.as_mut());
-                let encryption = required("encryption", encryption)?;
-                if encryption.key != rewrap.before {
-                    return Err(Rejection::Changed(format!("the data key of write {instance}")).into());
-                }
-                encryption.key = rewrap.after.clone();
-                self.derived.changed(Some(&before), Some(&record.message))?;
-                record.store(overlay);
-            }
-            Wrapped::Shared(name) => {
-                let row = keys::shared(name);
-                let of = || format!("the shared attribute record of study {}", name.study);
-                let bytes = overlay.get(&row)?.ok_or_else(|| Rejection::NotFound(of()))?;
-                if open::<v1::SharedRecord>("shared attributes", &bytes)?.encrypted != rewrap.before {
-                    return Err(Rejection::Changed(of()).into());
-                }
-                overlay.put(row, frame(&v1::SharedRecord { encrypted: rewrap.after.clone() }));
-            }
-        }
-        Ok(Outcome::Done)
+pub(crate) fn rewrap(txn: &mut Txn<'_, '_>, versions: &mut Versions, rewrap: &Rewrap) -> Result<Outcome, Stop> {
+    let (old, new) = (generation(&rewrap.before), generation(&rewrap.after));
+    if rewrap.after.len() != rewrap.before.len() || new < old {
+        return Err(Rejection::Malformed(
+            "the rewrapped key has a different length or an older key generation than the original".to_owned(),
+        )
+        .into());
     }
+    match &rewrap.what {
+        Wrapped::Key(instance) => {
+            let gone = || Rejection::NotFound(format!("write {instance}"));
+            let mut record = Record::live(txn.overlay, *instance)?.ok_or_else(gone)?;
+            let before = record.message.clone();
+            let encryption = record.message.commit.as_mut().and_then(|seal| seal.encryption.as_mut());
+            let encryption = required("encryption", encryption)?;
+            if encryption.key != rewrap.before {
+                return Err(Rejection::Changed(format!("the data key of write {instance}")).into());
+            }
+            encryption.key = rewrap.after.clone();
+            versions.derived.changed(Some(&before), Some(&record.message))?;
+            record.store(txn.overlay);
+        }
+        Wrapped::Shared(name) => {
+            let row = keys::shared(name);
+            let of = || format!("the shared attribute record of study {}", name.study);
+            let bytes = txn.overlay.get(&row)?.ok_or_else(|| Rejection::NotFound(of()))?;
+            if open::<v1::SharedRecord>("shared attributes", &bytes)?.encrypted != rewrap.before {
+                return Err(Rejection::Changed(of()).into());
+            }
+            txn.overlay.put(row, frame(&v1::SharedRecord { encrypted: rewrap.after.clone() }));
+        }
+    }
+    Ok(Outcome::Done)
 }
 
 /// What is encrypted with a key older than `newest`, in a walk over all tenants that begins with an empty `after`. Of deleted versions only

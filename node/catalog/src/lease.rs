@@ -14,12 +14,7 @@ use pacsvault_model::{
     wire::{frame, open, v1},
 };
 
-use crate::{
-    context::{At, Stop},
-    keys,
-    machine::Machine,
-    overlay::Overlay,
-};
+use crate::{context::Stop, keys, txn::Txn};
 
 /// The lease granted last, if it was not ended since: its time may be over.
 /// # Errors
@@ -29,40 +24,30 @@ pub fn lease(view: &dyn View) -> Result<Option<Lease>, Error> {
     open::<v1::DisruptionLease>("lease record", &bytes).map(|message| Some(message.into()))
 }
 
-impl Machine {
-    /// Whoever has it and asks again has it for the full time from then on: a yes that is about to end would be none.
-    pub(crate) fn grant_lease(
-        &mut self,
-        overlay: &mut Overlay<'_>,
-        at: At<'_>,
-        wanted: (NodeId, WallMillis),
-        lasts_ms: u64,
-    ) -> Result<Outcome, Stop> {
-        let (node, began) = wanted;
-        let layout = self.initialised()?;
-        let member = |id: NodeId| layout.nodes.get(&id).filter(|node| node.state != NodeState::Removed);
-        if member(node).is_none() {
-            return Err(Rejection::Unknown(format!("node {node}")).into());
-        }
-        let held = lease(overlay)?.filter(|held| held.node != node && held.until > at.time);
-        if let Some(holder) = held.and_then(|held| member(held.node)) {
-            return Err(Rejection::NotAllowed(format!(
-                "node {} ({}) has already been cleared to stop",
-                holder.id, holder.name
-            ))
-            .into());
-        }
-        let granted = Lease { node, began, until: WallMillis(at.time.0.saturating_add(lasts_ms)) };
-        overlay.put(keys::lease(), frame(&v1::DisruptionLease::from(granted)));
-        Ok(Outcome::Done)
+/// Whoever has it and asks again has it for the full time from then on: a yes that is about to end would be none.
+pub(crate) fn grant(txn: &mut Txn<'_, '_>, node: NodeId, began: WallMillis, lasts_ms: u64) -> Result<Outcome, Stop> {
+    let layout = txn.layout;
+    let member = |id: NodeId| layout.nodes.get(&id).filter(|node| node.state != NodeState::Removed);
+    if member(node).is_none() {
+        return Err(Rejection::Unknown(format!("node {node}")).into());
     }
+    let held = lease(txn.overlay)?.filter(|held| held.node != node && held.until > txn.at.time);
+    if let Some(holder) = held.and_then(|held| member(held.node)) {
+        return Err(Rejection::NotAllowed(format!(
+            "node {} ({}) has already been cleared to stop",
+            holder.id, holder.name
+        ))
+        .into());
+    }
+    let granted = Lease { node, began, until: WallMillis(txn.at.time.0.saturating_add(lasts_ms)) };
+    txn.overlay.put(keys::lease(), frame(&v1::DisruptionLease::from(granted)));
+    Ok(Outcome::Done)
+}
 
-    /// Ends this very lease. Another one, of the same node even, is somebody else's yes and stays.
-    pub(crate) fn end_lease(&mut self, overlay: &mut Overlay<'_>, ended: Lease) -> Result<Outcome, Stop> {
-        self.initialised()?;
-        if lease(overlay)? == Some(ended) {
-            overlay.delete(keys::lease());
-        }
-        Ok(Outcome::Done)
+/// Ends this very lease. Another one, of the same node even, is somebody else's yes and stays.
+pub(crate) fn end(txn: &mut Txn<'_, '_>, ended: Lease) -> Result<Outcome, Stop> {
+    if lease(txn.overlay)? == Some(ended) {
+        txn.overlay.delete(keys::lease());
     }
+    Ok(Outcome::Done)
 }

@@ -53,6 +53,7 @@ pub mod studies;
 mod tables;
 pub mod tiering;
 pub mod trash;
+mod txn;
 mod validation;
 mod versions;
 

@@ -10,167 +10,133 @@
 //!
 //! The consensus layer decides which entries are committed, and the key-value store makes a batch durable.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::sync::Arc;
 
 use pacsvault_model::{
-    audit::Tree,
     catalog::{
         COMMANDS_VERSION, Command, Error, Outcome, Rejection, View,
         command::Govern,
         staged::{Staged, Verdict},
     },
-    cluster_version::{BUCKETS_VERSION, GOVERNANCE_VERSION, HISTORY_VERSION},
-    ids::{ClusterId, Digest, Extent, LogIndex, NodeId, PlacementId, ProfileName, Term, VolumeId, WallMillis},
-    layout::{Layout, Node, Profile, Volume},
-    policy::{Policy, Settings},
-    wire::{Entry, fixed, frame, open, raw, text, v1, volume_bytes},
+    cluster_version::{GOVERNANCE_VERSION, HISTORY_VERSION},
+    ids::{Digest, LogIndex, Term, WallMillis},
+    layout::Layout,
+    policy::Policy,
+    wire::{Entry, fixed, frame, open, raw, v1},
 };
 
 use crate::{
-    access, approval,
-    audit::{self, Event},
-    cluster::empty_layout,
-    command_audit::{done, refusal},
+    access::{self, Access},
+    approval,
+    audit::AuditLog,
+    backup, buckets,
+    cluster::Cluster,
+    command_audit, commit,
     context::{At, Stop},
-    derived::Tables,
-    digest::{DIGESTS_REMEMBERED, compare_digest},
-    durability::Judgements,
-    history, keys, object_lock, objects,
+    deletion,
+    digest::{self, compare_digest},
+    erasure, history, key_rotation, keys, lease, object_lock,
     overlay::Overlay,
-    retention, state,
-    tables::load_rows,
-    versions::{
-        placements::{PLACEMENTS_CACHED, find_placement},
-        staging,
-    },
+    reencode, repair, restore, retention, shares, state, tiering,
+    txn::Txn,
+    versions::Versions,
 };
 
-#[derive(Debug, Clone, PartialEq, Eq)]
-struct Meta {
+/// The state machine of the catalog. Each replica has one.
+pub struct Machine {
     time: WallMillis,
     digest: Digest,
     applied: LogIndex,
-    next_node: NodeId,
-    next_placement: PlacementId,
-}
-
-/// The catalog's state machine. One per replica.
-pub struct Machine {
-    meta: Meta,
-    pub(crate) layout: Option<Arc<Layout>>,
-    /// Every version of every profile.
-    pub(crate) profiles: BTreeMap<(ProfileName, u32), Profile>,
-    placements: BTreeMap<Vec<VolumeId>, PlacementId>,
-    pub(crate) judgements: Judgements,
-    pub(crate) derived: Tables,
-    pub(crate) staged: Staged,
-    pub(crate) governed: Governed,
+    cluster: Cluster,
+    versions: Versions,
+    access: Access,
+    audit: AuditLog,
 }
 
 impl Machine {
-    /// The machine of a stored state; of an empty one, a machine that waits for `InitCluster`.
+    /// Loads the machine of a stored state. For an empty state, the machine waits for `InitCluster`.
+    ///
     /// # Errors
-    /// A record is unreadable or of a newer format: the replica must not start.
+    /// A record is unreadable or has a newer format. The replica must not start.
     pub fn load(view: &dyn View) -> Result<Self, Error> {
         let Some(bytes) = view.get(&keys::meta())? else { return Ok(Self::empty()) };
         let stored: v1::Meta = open("meta record", &bytes)?;
-        let mut machine = Self::empty();
-        machine.meta = Meta {
+        Ok(Self {
             time: WallMillis(stored.time_millis),
             digest: Digest(fixed("digest", &stored.digest)?),
             applied: LogIndex(stored.applied),
-            next_node: NodeId(stored.next_node),
-            next_placement: PlacementId(stored.next_placement),
-        };
-        machine.derived = Tables::load(view, machine.meta.applied)?;
-        if stored.cluster.is_empty() {
-            return Ok(machine);
-        }
-        if stored.format > COMMANDS_VERSION {
-            return Err(Error::Version { version: stored.format });
-        }
-        let mut layout = empty_layout(
-            ClusterId(fixed("cluster", &stored.cluster)?),
-            text("default profile", &stored.default_profile)?,
-            stored.layout_version,
-        );
-        layout.format = stored.format;
-        load_rows(view, keys::nodes(), |bytes| {
-            let node = Node::try_from(open::<v1::Node>("node record", bytes)?)?;
-            layout.nodes.insert(node.id, node);
-            Ok(())
-        })?;
-        load_rows(view, keys::volumes(), |bytes| {
-            let volume = Volume::try_from(open::<v1::Volume>("volume record", bytes)?)?;
-            layout.volumes.insert(volume.id, volume);
-            Ok(())
-        })?;
-        load_rows(view, keys::profiles(), |bytes| {
-            let profile = Profile::try_from(open::<v1::Profile>("profile record", bytes)?)?;
-            machine.profiles.insert((profile.name.clone(), profile.version), profile.clone());
-            // Versions come in order, so the newest stays.
-            layout.profiles.insert(profile.name.clone(), profile);
-            Ok(())
-        })?;
-        if !layout.profiles.contains_key(&layout.default_profile) {
-            return Err(Error::Inconsistent(format!("default profile {} is missing", layout.default_profile)));
-        }
-        if let Some(volume) = layout.volumes.values().find(|volume| !layout.nodes.contains_key(&volume.node)) {
-            return Err(Error::Inconsistent(format!("volume {} does not belong to any node", volume.id)));
-        }
-        machine.staged = staging::load(view)?;
-        machine.governed = Governed::load(view)?;
-        machine.layout = Some(Arc::new(layout));
-        Ok(machine)
+            cluster: Cluster::load(view, &stored)?,
+            versions: Versions::load(view, &stored)?,
+            access: Access::load(view)?,
+            audit: AuditLog::load(view)?,
+        })
     }
 
     fn empty() -> Self {
         Self {
-            meta: Meta {
-                time: WallMillis(0),
-                digest: Digest([0; 32]),
-                applied: LogIndex(0),
-                next_node: NodeId(1),
-                next_placement: PlacementId(1),
-            },
-            layout: None,
-            profiles: BTreeMap::new(),
-            placements: BTreeMap::new(),
-            judgements: Judgements::default(),
-            derived: Tables::default(),
-            staged: Staged::default(),
-            governed: Governed::default(),
+            time: WallMillis(0),
+            digest: Digest([0; 32]),
+            applied: LogIndex(0),
+            cluster: Cluster::default(),
+            versions: Versions::default(),
+            access: Access::default(),
+            audit: AuditLog::default(),
         }
     }
 
-    /// The layout; `None` before `InitCluster`.
+    /// Returns the layout, or `None` before `InitCluster`.
     pub fn layout(&self) -> Option<Arc<Layout>> {
-        self.layout.clone()
+        self.cluster.layout()
     }
 
-    /// The policy that counts.
+    /// Returns the active access policy.
     pub fn policy(&self) -> Arc<Policy> {
-        self.governed.policy.clone()
+        self.access.policy()
     }
 
-    /// Seals that are staged.
+    /// Returns the commits that are staged.
     pub fn staged(&self) -> Staged {
-        self.staged.clone()
+        self.versions.staging.all().clone()
     }
 
-    /// Catalog time: the largest time of all applied entries.
+    /// Returns catalog time, which is the latest time of all applied entries.
     pub fn time(&self) -> WallMillis {
-        self.meta.time
+        self.time
     }
 
-    /// Rolling digest of everything applied.
+    /// Returns the rolling digest of all applied entries.
     pub fn digest(&self) -> Digest {
-        self.meta.digest
+        self.digest
     }
 
-    /// Index of the last entry applied here; 0 before the first. Entries that are not the catalog's do not count.
+    /// Returns the index of the last catalog entry that was applied, or 0. Raft's own entries are not counted.
     pub fn applied(&self) -> LogIndex {
-        self.meta.applied
+        self.applied
+    }
+
+    /// True when a derived table of the loaded state must be made again, which [`Machine::apply`] would do with the next entry.
+    /// Until then what queries tell of it is wrong.
+    pub fn derived_stale(&self) -> bool {
+        self.versions.derived.is_stale()
+    }
+
+    /// How often since loading a derived table contradicted the records and was made again. Anything but 0 is a bug, or rot below the
+    /// store's checksums, that somebody should be told of; what is stored is not concerned.
+    pub fn derived_remade(&self) -> u64 {
+        self.versions.derived.rebuilds()
+    }
+
+    /// Does one piece of making the derived tables again: about a thousand rows. True while more is left.
+    ///
+    /// A large catalog does not fit into one overlay: write each, in order, and take a new one. Serve nothing meanwhile.
+    /// # Errors
+    /// The state is unreadable.
+    pub fn rebuild_derived(&mut self, overlay: &mut Overlay<'_>) -> Result<bool, Error> {
+        let goes_on = self.versions.derived.rebuild(overlay, self.applied)?;
+        if !goes_on {
+            self.versions.derived.mark(overlay, self.applied);
+        }
+        Ok(goes_on)
     }
 
     /// Applies one entry on top of `overlay`; several entries may share an overlay, which is one atomic batch.
@@ -184,312 +150,185 @@ impl Machine {
         term: Term,
         entry: &Entry,
     ) -> Result<Vec<Outcome>, Error> {
-        if index <= self.meta.applied {
-            return Err(Error::Order { index, applied: self.meta.applied });
+        if index <= self.applied {
+            return Err(Error::Order { index, applied: self.applied });
         }
         while self.derived_stale() {
             self.rebuild_derived(overlay)?;
         }
-        self.meta.time = self.meta.time.max(entry.time);
+        self.time = self.time.max(entry.time);
         let mut journal = blake3::Hasher::new();
-        journal.update(&self.meta.digest.0).update(&index.0.to_be_bytes()).update(&self.meta.time.0.to_be_bytes());
+        journal.update(&self.digest.0).update(&index.0.to_be_bytes()).update(&self.time.0.to_be_bytes());
         overlay.begin_entry(journal);
         let mut outcomes = Vec::with_capacity(entry.proposals.iter().map(|one| one.commands.len()).sum());
         for proposal in &entry.proposals {
             let at = At {
                 index,
                 term,
-                time: self.meta.time,
+                time: self.time,
                 origin: &proposal.origin,
                 asked_by: None,
                 bypasses_governance: false,
             };
             for command in proposal.iter() {
-                outcomes.push(match self.audited(overlay, at, command) {
+                outcomes.push(match self.execute(overlay, at, command) {
                     Ok(outcome) => outcome,
                     Err(Stop::Refuse(rejection)) => Outcome::Rejected(rejection),
                     Err(Stop::Fail(error)) => return Err(error),
                 });
             }
         }
-        self.meta.applied = index;
-        self.meta.digest = Digest(*overlay.entry_digest().as_bytes());
-        self.derived.settle(overlay, index)?;
-        self.derived.mark(overlay, index);
+        self.applied = index;
+        self.digest = Digest(*overlay.entry_digest().as_bytes());
+        self.versions.derived.settle(overlay, index)?;
+        self.versions.derived.mark(overlay, index);
         self.store_meta(overlay);
         Ok(outcomes)
     }
 
-    /// INVARIANT: a command that is refused has changed nothing, neither overlay nor machine. An approval is many commands.
-    pub(crate) fn command(
-        &mut self,
-        overlay: &mut Overlay<'_>,
-        at: At<'_>,
-        command: &Command,
-    ) -> Result<Outcome, Stop> {
-        let (needed, present) =
-            (command.version(), self.layout.as_ref().map_or(COMMANDS_VERSION, |layout| layout.format));
+    /// Authorizes and applies one command, and records its outcome in the audit log.
+    fn execute(&mut self, overlay: &mut Overlay<'_>, at: At<'_>, command: &Command) -> Result<Outcome, Stop> {
+        self.access.check_origin(at, command)?;
+        let version_before = self.cluster.version().unwrap_or(0);
+        let confirmed = match command {
+            Command::Settle(settle) if settle.verdict != Verdict::Abort => {
+                self.versions.staging.all().get(&settle.key).cloned()
+            }
+            _ => None,
+        };
+        let outcome = self.dispatch(overlay, at, command);
+        let Some(layout) = self.cluster.layout().filter(|layout| layout.format >= GOVERNANCE_VERSION) else {
+            return outcome;
+        };
+        let policy = self.access.policy();
+        let txn = &mut Txn { overlay, at, layout: &layout, policy: &policy, audit: &mut self.audit };
+        if version_before < GOVERNANCE_VERSION {
+            state::change_state(txn.overlay, |state| state.upgrading = true)?;
+            retention::begin_walk(txn.overlay, at)?;
+        }
+        if txn.has_history() && version_before < HISTORY_VERSION {
+            history::begin(txn.overlay, at)?;
+        }
+        command_audit::record_outcome(txn, command, &outcome, confirmed.as_deref())?;
+        outcome
+    }
+
+    /// Passes a command to its feature.
+    ///
+    /// INVARIANT: a rejected command has changed neither the overlay nor the machine. An approval counts as many commands.
+    fn dispatch(&mut self, overlay: &mut Overlay<'_>, at: At<'_>, command: &Command) -> Result<Outcome, Stop> {
+        let needed = command.version();
+        let present = self.cluster.version().unwrap_or(COMMANDS_VERSION);
         if present < needed {
             return Err(Rejection::UpgradePending { needed, present }.into());
         }
+        let Self { cluster, versions, access, audit, .. } = self;
+        let layout = cluster.initialized();
+        let policy = access.policy();
+        // Before the cluster is initialized, every arm that uses the transaction rejects its command.
+        let txn = match &layout {
+            Ok(layout) => Ok(Txn { overlay, at, layout, policy: &policy, audit }),
+            Err(rejection) => Err(rejection.clone()),
+        };
         match command {
-            Command::InitCluster { cluster, profiles, default_profile } => {
-                self.init_cluster(overlay, *cluster, profiles, default_profile)
+            Command::InitCluster { cluster: id, profiles, default_profile } => {
+                cluster.init(overlay, *id, profiles, default_profile)
             }
-            Command::JoinNode(join) => self.join_node(overlay, join),
-            Command::SetNodeState { node, state } => self.set_node_state(overlay, at, *node, *state),
+            Command::JoinNode(join) => cluster.join_node(overlay, join),
+            Command::SetNodeState { node, state } => cluster.set_node_state(overlay, at, versions, *node, *state),
             Command::AddVolume { node, volume, capacity_bytes } => {
-                self.add_volume(overlay, *node, *volume, *capacity_bytes)
+                cluster.add_volume(overlay, *node, *volume, *capacity_bytes)
             }
-            Command::SetVolumeState { volume, state } => self.set_volume_state(overlay, *volume, *state),
-            Command::SetProfile { profile, make_default } => self.set_profile(overlay, profile, *make_default),
-            Command::Commit(seal) => self.seal(overlay, at, seal),
-            Command::Delete { key, version } => self.delete(overlay, at, key, *version),
+            Command::SetVolumeState { volume, state } => cluster.set_volume_state(overlay, *volume, *state),
+            Command::UnfenceVolume { volume } => cluster.unfence_volume(overlay, *volume),
+            Command::SetDrain { target, draining } => cluster.set_drain(overlay, *target, *draining),
+            Command::SetProfile { profile, make_default } => cluster.set_profile(overlay, profile, *make_default),
+            Command::Activate { version } => cluster.activate(overlay, *version),
+            Command::GrantLease { node, began, lasts_ms } => lease::grant(&mut txn?, *node, *began, *lasts_ms),
+            Command::EndLease(ended) => lease::end(&mut txn?, *ended),
             Command::CompareDigest { index, digest } => compare_digest(overlay, *index, *digest),
-            Command::Activate { version } => self.activate(overlay, *version),
-            Command::Relocate(relocate) => self.relocate(overlay, at, relocate),
-            Command::ReportDamage { volume, shards } => self.report_damage(overlay, *volume, shards),
+            Command::Commit(record) => commit::commit(&mut txn?, versions, cluster.durability(), record),
+            Command::Stage(stage) => commit::stage(&mut txn?, versions, cluster.durability(), stage),
+            Command::Settle(settle) => commit::settle(&mut txn?, versions, settle),
+            Command::Delete { key, version } => deletion::delete(&mut txn?, versions, key, *version),
+            Command::Replace(replace) => reencode::replace(&mut txn?, versions, cluster.durability(), replace),
+            Command::Rewrap(rewrap) => key_rotation::rewrap(&mut txn?, versions, rewrap),
+            Command::Relocate(relocate) => {
+                repair::commands::relocate(&mut txn?, versions, cluster.durability(), relocate)
+            }
+            Command::ReportDamage { volume, shards } => repair::commands::report_damage(&mut txn?, *volume, shards),
             Command::Quarantine { instance, stripe, reason } => {
-                self.quarantine(overlay, at, *instance, *stripe, reason)
+                repair::commands::quarantine(&mut txn?, *instance, *stripe, reason)
             }
-            Command::RetryQuarantined => self.retry_quarantined(overlay),
-            Command::Replace(replace) => self.replace(overlay, at, replace),
+            Command::RetryQuarantined => repair::commands::retry_quarantined(overlay),
             Command::SetStudyProfile { tenant, study, profile } => {
-                self.set_study_profile(overlay, tenant, study, profile.as_ref())
+                tiering::set_study_profile(&mut txn?, tenant, study, profile.as_ref())
             }
-            Command::UnfenceVolume { volume } => self.unfence_volume(overlay, *volume),
-            Command::SetDrain { target, draining } => self.set_drain(overlay, *target, *draining),
-            Command::GrantLease { node, began, lasts_ms } => self.grant_lease(overlay, at, (*node, *began), *lasts_ms),
-            Command::EndLease(lease) => self.end_lease(overlay, *lease),
-            Command::Rewrap(rewrap) => self.rewrap(overlay, rewrap),
-            Command::Stage(stage) => self.stage(overlay, at, stage),
-            Command::Settle(settle) => self.settle(overlay, at, settle),
-            Command::Govern(govern) => self.govern(overlay, at, govern),
-            Command::Put(put) => self.put(overlay, at, put),
-            Command::Bucket(change) => self.change_bucket(overlay, at, change),
+            Command::Put(put) => buckets::put(&mut txn?, versions, cluster.durability(), put),
+            Command::Bucket(change) => buckets::apply(&mut txn?, versions, change),
+            Command::Govern(govern) => self.dispatch_governance(overlay, at, govern).map(|()| Outcome::Done),
         }
     }
 
-    pub(crate) fn initialised(&self) -> Result<Arc<Layout>, Rejection> {
-        self.layout.clone().ok_or_else(|| Rejection::ClusterState("not initialized".to_owned()))
-    }
-
-    /// Makes `layout` the present one, under the next version.
-    pub(crate) fn publish(&mut self, mut layout: Layout) {
-        layout.version.0 += 1;
-        self.layout = Some(Arc::new(layout));
-        self.judgements.clear();
-    }
-
-    pub(crate) fn next_node(&mut self) -> NodeId {
-        let id = self.meta.next_node;
-        self.meta.next_node.0 += 1;
-        id
-    }
-
-    /// The id of an ordered list of volumes, given now if it is new.
-    pub(crate) fn intern(&mut self, overlay: &mut Overlay<'_>, volumes: &[VolumeId]) -> Result<PlacementId, Error> {
-        if let Some(id) = self.placements.get(volumes) {
-            return Ok(*id);
-        }
-        let id = match find_placement(overlay, volumes)? {
-            Some(id) => id,
-            None => self.create_placement(overlay, volumes),
-        };
-        if self.placements.len() >= PLACEMENTS_CACHED {
-            self.placements.clear();
-        }
-        self.placements.insert(volumes.to_vec(), id);
-        Ok(id)
-    }
-
-    fn create_placement(&mut self, overlay: &mut Overlay<'_>, volumes: &[VolumeId]) -> PlacementId {
-        let id = self.meta.next_placement;
-        self.meta.next_placement.0 += 1;
-        let record = frame(&v1::PlacementRecord { id: id.0, volumes: volume_bytes(volumes) });
-        overlay.put(keys::placement(id), record.clone());
-        overlay.put(keys::placement_of(volumes), record);
-        for volume in volumes {
-            overlay.put(keys::volume_placement(*volume, id), Vec::new());
-        }
-        id
-    }
-
-    /// Outside the digest, because it holds the digest; every other field of it follows from journalled changes.
-    fn store_meta(&self, overlay: &mut Overlay<'_>) {
-        let layout = self.layout.as_deref();
-        let meta = v1::Meta {
-            cluster: layout.map(|layout| raw(&layout.cluster.0)).unwrap_or_default(),
-            default_profile: layout.map(|layout| layout.default_profile.to_string()).unwrap_or_default(),
-            layout_version: layout.map_or(0, |layout| layout.version.0),
-            time_millis: self.meta.time.0,
-            digest: raw(&self.meta.digest.0),
-            next_node: self.meta.next_node.0,
-            next_placement: self.meta.next_placement.0,
-            applied: self.meta.applied.0,
-            format: layout.map_or(0, |layout| layout.format),
-        };
-        overlay.put_outside_digest(keys::meta(), frame(&meta));
-        let remembered = v1::DigestAt { index: self.meta.applied.0, digest: raw(&self.meta.digest.0) };
-        overlay.put_outside_digest(keys::digest(self.meta.applied.0 % DIGESTS_REMEMBERED), frame(&remembered));
-    }
-}
-
-/// What the machine keeps in memory of it.
-pub(crate) struct Governed {
-    pub policy: Arc<Policy>,
-    pub tree: Tree,
-}
-
-impl Default for Governed {
-    fn default() -> Self {
-        Self { policy: Policy::of_upgraded().into(), tree: Tree::default() }
-    }
-}
-
-impl Governed {
-    pub fn load(view: &dyn View) -> Result<Self, Error> {
-        Ok(Self { policy: access::policy(view)?.into(), tree: audit::tree(view, audit::size(view)?)? })
-    }
-}
-
-impl Machine {
-    /// Whether [`GOVERNANCE_VERSION`] is in force.
-    pub(crate) fn is_governed(&self) -> bool {
-        self.layout.as_ref().is_some_and(|layout| layout.format >= GOVERNANCE_VERSION)
-    }
-
-    /// Whether [`HISTORY_VERSION`] is in force.
-    pub(crate) fn has_history(&self) -> bool {
-        self.layout.as_ref().is_some_and(|layout| layout.format >= HISTORY_VERSION)
-    }
-
-    /// Whether [`BUCKETS_VERSION`] is in force.
-    pub(crate) fn has_buckets(&self) -> bool {
-        self.layout.as_ref().is_some_and(|layout| layout.format >= BUCKETS_VERSION)
-    }
-
-    /// What `tenant` wants, with the defaults of the version in force.
-    pub(crate) fn settings(&self, tenant: &str) -> Settings<'_> {
-        self.governed.policy.settings_in(self.layout.as_ref().map_or(0, |layout| layout.format), tenant)
-    }
-
-    pub(crate) fn govern(&mut self, overlay: &mut Overlay<'_>, at: At<'_>, govern: &Govern) -> Result<Outcome, Stop> {
-        self.initialised()?;
+    fn dispatch_governance(&mut self, overlay: &mut Overlay<'_>, at: At<'_>, govern: &Govern) -> Result<(), Stop> {
+        let layout = self.cluster.initialized()?;
+        let Self { versions, access, audit, .. } = self;
+        let policy = access.policy();
+        let txn = &mut Txn { overlay, at, layout: &layout, policy: &policy, audit };
         match govern {
-            Govern::SetPolicy(policy) => {
-                state::under_way(overlay)?.map_or(Ok(()), |why| Err(Rejection::NotAllowed(why)))?;
-                self.set_policy(overlay, at, policy)?;
+            Govern::SetPolicy(new) => {
+                state::under_way(txn.overlay)?.map_or(Ok(()), |why| Err(Rejection::NotAllowed(why)))?;
+                access.set_policy(txn, new)
             }
-            Govern::Recover(step) => self.recover(overlay, at, step)?,
+            Govern::Emergency(tenant, patient, reason) => access::grant_emergency(txn, tenant, patient, reason),
             Govern::Record(accessed) => {
-                self.record_access(overlay, at, accessed)?;
-                self.note_read(overlay, at, accessed)?;
+                txn.audit.record_access(txn.overlay, at, accessed)?;
+                Ok(tiering::note_read(txn, accessed)?)
             }
             Govern::Retain { extent, seen, policy_version, found } => {
-                self.retain(overlay, at, extent, (*seen, *policy_version), found)?;
+                retention::apply_dates(txn, extent, *seen, *policy_version, found)
             }
-            Govern::Hold(extent, name, reason) => self.hold(overlay, at, extent, name, reason)?,
-            Govern::Release(extent, name) => self.release_hold(overlay, at, extent, name)?,
-            Govern::Restore(extent) => self.restore(overlay, at, extent)?,
-            Govern::Purge(extent) => self.purge(overlay, at, extent)?,
-            Govern::Revert(key, to) => self.revert(overlay, at, key, *to)?,
-            Govern::Erase(extent) => self.erase(overlay, at, extent)?,
-            Govern::Tier(study, step) => self.tier(overlay, at, study, step)?,
-            Govern::Resume(tenant) => self.resume(overlay, at, tenant)?,
-            Govern::Emergency(tenant, patient, reason) => self.emergency(overlay, at, tenant, patient, reason)?,
-            Govern::Share(share) => self.share(overlay, at, share)?,
-            Govern::Unshare(study, id) => self.unshare(overlay, at, study, id)?,
-            Govern::Report(report) => self.report(overlay, at, report)?,
-            Govern::Request(commands) => self.request(overlay, at, commands)?,
-            Govern::Approve(digest) => self.approve(overlay, at, *digest)?,
-            Govern::Decline(digest) => self.decline(overlay, at, *digest)?,
-            Govern::Tick(showed, elapsed_ms) => {
-                retention::tick(overlay, at, *showed, *elapsed_ms)?;
-                object_lock::forget_expired(overlay)?;
-                self.purge_ripe(overlay, at)?;
+            Govern::Hold(scope, name, reason) => retention::place_hold(txn, scope, name, reason),
+            Govern::Release(scope, name) => retention::release_hold(txn, scope, name),
+            Govern::Tick(clock, elapsed_ms) => {
+                retention::tick(txn.overlay, at, *clock, *elapsed_ms)?;
+                object_lock::forget_expired(txn.overlay)?;
+                Ok(deletion::purge_expired(txn, versions)?)
             }
-        }
-        Ok(Outcome::Done)
-    }
-
-    /// True when a derived table of the loaded state must be made again, which [`Machine::apply`] would do with the next entry.
-    /// Until then what queries tell of it is wrong.
-    pub fn derived_stale(&self) -> bool {
-        self.derived.stale
-    }
-
-    /// How often since loading a derived table contradicted the records and was made again. Anything but 0 is a bug, or rot below the
-    /// store's checksums, that somebody should be told of; what is stored is not concerned.
-    pub fn derived_remade(&self) -> u64 {
-        self.derived.remade
-    }
-
-    /// Does one piece of making the derived tables again: about a thousand rows. True while more is left.
-    ///
-    /// A large catalog does not fit into one overlay: write each, in order, and take a new one. Serve nothing meanwhile.
-    /// # Errors
-    /// The state is unreadable.
-    pub fn rebuild_derived(&mut self, overlay: &mut Overlay<'_>) -> Result<bool, Error> {
-        let goes_on = self.derived.rebuild(overlay, self.applied())?;
-        if !goes_on {
-            self.derived.mark(overlay, self.applied());
-        }
-        Ok(goes_on)
-    }
-
-    /// Applies a command, and records what became of it.
-    pub(crate) fn audited(
-        &mut self,
-        overlay: &mut Overlay<'_>,
-        at: At<'_>,
-        command: &Command,
-    ) -> Result<Outcome, Stop> {
-        self.check_origin(at, command)?;
-        let (was_governed, had_history) = (self.is_governed(), self.has_history());
-        let confirmed = match command {
-            Command::Settle(settle) if settle.verdict != Verdict::Abort => self.staged.get(&settle.key).cloned(),
-            _ => None,
-        };
-        let outcome = self.command(overlay, at, command);
-        if !self.is_governed() {
-            return outcome;
-        }
-        if !was_governed {
-            state::change_state(overlay, |state| state.upgrading = true)?;
-            retention::begin_walk(overlay, at)?;
-        }
-        if self.has_history() && !had_history {
-            history::begin(overlay, at)?;
-        }
-        match (command, &outcome, confirmed) {
-            (Command::Commit(_) | Command::Put(_), Ok(Outcome::Sealed { sealed, first: true }), _) => {
-                self.stored(overlay, at, sealed)?
-            }
-            (_, Ok(_), Some(staged)) => self.stored(overlay, at, &staged.record)?,
-            (Command::Replace(replace), Ok(Outcome::Sealed { first: true, .. }), _) => {
-                objects::note_replaced(overlay, &Extent::of(&replace.seal.key), replace.replaces);
-                self.append(overlay, at, Event::of_version("re-encode", &replace.seal.key, replace.version));
-            }
-            (_, Ok(_), None) => done(overlay, command)?.into_iter().for_each(|event| self.append(overlay, at, event)),
-            (
-                _,
-                Err(Stop::Refuse(
-                    Rejection::Held(_) | Rejection::Retained(_) | Rejection::Stopped(_) | Rejection::TrashFull(_),
-                )),
-                _,
-            ) => {
-                refusal(command).iter().try_for_each(|refused| self.record_access(overlay, at, refused))?;
-            }
-            (Command::Govern(govern), Err(Stop::Refuse(Rejection::Unapproved(_) | Rejection::Revoked(_))), _) => {
-                if let Govern::Approve(digest) = **govern
-                    && let Some(request) = approval::request(overlay, digest)?
-                {
-                    self.append(overlay, at, Event { refused: true, ..approval::event("approve", &request) });
+            Govern::Purge(scope) => deletion::purge(txn, versions, scope),
+            Govern::Resume(tenant) => Ok(deletion::rate_limit::resume(txn, tenant)?),
+            Govern::Erase(study) => erasure::erase(txn, versions, study),
+            Govern::Restore(scope) => restore::restore(txn, versions, scope),
+            Govern::Revert(key, to) => restore::revert(txn, versions, key, *to),
+            Govern::Tier(study, step) => tiering::apply(txn, study, step),
+            Govern::Share(share) => shares::create(txn, share),
+            Govern::Unshare(study, id) => shares::revoke(txn, study, id),
+            Govern::Report(report) => backup::reports::apply(txn, report),
+            Govern::Recover(step) => backup::recovery::apply(txn, &versions.staging, access, step),
+            Govern::Request(commands) => approval::submit(txn, commands),
+            Govern::Decline(digest) => approval::decline(txn, *digest),
+            Govern::Approve(digest) => {
+                let approved = approval::approve(txn, *digest)?;
+                for command in &approved.commands {
+                    self.execute(overlay, At { asked_by: Some(&approved.requested_by), ..at }, command)?;
                 }
+                approval::complete(overlay, *digest);
+                Ok(())
             }
-            (_, Err(_), _) => {}
         }
-        outcome
+    }
+
+    /// Writes the meta record. The digest does not cover it, because it contains the digest. All its other fields follow
+    /// from journaled changes.
+    fn store_meta(&self, overlay: &mut Overlay<'_>) {
+        let meta = v1::Meta {
+            time_millis: self.time.0,
+            digest: raw(&self.digest.0),
+            applied: self.applied.0,
+            next_placement: self.versions.next_placement().0,
+            ..self.cluster.meta()
+        };
+        overlay.put_outside_digest(keys::meta(), frame(&meta));
+        digest::remember(overlay, self.applied, self.digest);
     }
 }

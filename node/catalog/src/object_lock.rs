@@ -19,10 +19,10 @@ use pacsvault_model::{
 use crate::{
     audit::Event,
     context::{At, Stop, not_allowed},
-    machine::Machine,
     overlay::Overlay,
     state::state,
     tables::{Table, within},
+    txn::Txn,
 };
 
 /// Longest tags of a version, encrypted: ten of 384 characters, each of up to four bytes.
@@ -143,18 +143,10 @@ pub(crate) fn forget_expired(overlay: &mut Overlay<'_>) -> Result<(), Error> {
     Ok(())
 }
 
-impl Machine {
-    /// Records that a version is deleted whose retention lasts.
-    pub(crate) fn note_bypass(
-        &mut self,
-        overlay: &mut Overlay<'_>,
-        at: At<'_>,
-        key: &ObjectKey,
-        record: &v1::StoredVersion,
-    ) -> Result<(), Error> {
-        if record.settings.as_ref().map(|terms| lasting(overlay, terms)).transpose()?.flatten().is_some() {
-            self.append(overlay, at, Event::of_version("bypass-governance", key, VersionNumber(record.version)));
-        }
-        Ok(())
+/// Records that a version is deleted whose retention lasts.
+pub(crate) fn audit_bypass(txn: &mut Txn<'_, '_>, key: &ObjectKey, record: &v1::StoredVersion) -> Result<(), Error> {
+    if record.settings.as_ref().map(|terms| lasting(txn.overlay, terms)).transpose()?.flatten().is_some() {
+        txn.record(Event::of_version("bypass-governance", key, VersionNumber(record.version)));
     }
+    Ok(())
 }

@@ -11,71 +11,70 @@ use pacsvault_model::{
 };
 
 use crate::{
-    context::{At, Stop},
+    context::Stop,
+    durability::Durability,
     keys,
-    machine::Machine,
     objects::{by_instance, read_version, resolve},
-    overlay::Overlay,
     tiering,
+    txn::Txn,
     validation::{check_fences, check_structure, check_window, sealed_before},
+    versions::Versions,
 };
 
-impl Machine {
-    pub(crate) fn replace(
-        &mut self,
-        overlay: &mut Overlay<'_>,
-        at: At<'_>,
-        replace: &Replace,
-    ) -> Result<Outcome, Stop> {
-        let layout = self.initialised()?;
-        let seal = &replace.seal;
-        let (named, promise) = self.profiles_of(&layout, seal)?;
-        check_structure(seal, named, &layout).map_err(Rejection::Malformed)?;
-        let of = || format!("version {} of {}", replace.version, seal.key);
-        let present = read_version(overlay, &keys::object_name(&seal.key), replace.version)?;
-        let present = present.filter(|record| record.deleted.is_none());
-        let present = resolve(overlay, present.ok_or_else(|| Rejection::NotFound(of()))?)?;
-        if present.commit.write_id == seal.write_id {
-            return Ok(sealed_before(&layout, seal, present)?);
-        }
-        if present.commit.write_id != replace.replaces {
-            return Err(Rejection::Changed(of()).into());
-        }
-        if by_instance(overlay, seal.write_id)?.is_some() {
-            return Err(Rejection::Malformed(format!("write ID {} has already been committed", seal.write_id)).into());
-        }
-        check_same(&present.commit, seal).map_err(Rejection::Malformed)?;
-        if present.commit.encryption
-            != (Encryption { compressed: present.commit.encryption.compressed, ..seal.encryption.clone() })
-        {
-            // Its keys were encrypted anew meanwhile.
-            return Err(Rejection::Changed(of()).into());
-        }
-        check_window(seal.write_id.time(), at.time)?;
-        check_fences(seal, &layout)?;
-        let survives = self.accepted(&layout, seal, promise, true)?;
-        let sealed = CommittedVersion {
-            degraded: !covers(&survives, &promise.durability_target),
-            durability_target: promise.durability_target.clone(),
-            commit: seal.clone(),
-            version: replace.version,
-            durability: survives,
-            term: at.term,
-            index: at.index,
-            // When the content was stored: the past is told by that.
-            time: if self.has_history() { present.time } else { at.time },
-            highest: present.highest,
-            settings: present.settings.clone(),
-            // Who stored the content; who asked for this encoding stands with the deletion of the other.
-            origin: present.origin.clone(),
-            deleted: None,
-            moved: std::collections::BTreeMap::new(),
-            details: None,
-        };
-        self.store_replacement(overlay, at, replace, &sealed)?;
-        tiering::note_recoded(overlay, &layout, (&present.commit, seal))?;
-        Ok(Outcome::Sealed { sealed: Box::new(sealed), first: true })
+pub(crate) fn replace(
+    txn: &mut Txn<'_, '_>,
+    versions: &mut Versions,
+    durability: &mut Durability,
+    replace: &Replace,
+) -> Result<Outcome, Stop> {
+    let layout = txn.layout;
+    let seal = &replace.seal;
+    let (named, promise) = durability.profiles_of(layout, seal)?;
+    check_structure(seal, named, layout).map_err(Rejection::Malformed)?;
+    let of = || format!("version {} of {}", replace.version, seal.key);
+    let present = read_version(txn.overlay, &keys::object_name(&seal.key), replace.version)?;
+    let present = present.filter(|record| record.deleted.is_none());
+    let present = resolve(txn.overlay, present.ok_or_else(|| Rejection::NotFound(of()))?)?;
+    if present.commit.write_id == seal.write_id {
+        return Ok(sealed_before(layout, seal, present)?);
     }
+    if present.commit.write_id != replace.replaces {
+        return Err(Rejection::Changed(of()).into());
+    }
+    if by_instance(txn.overlay, seal.write_id)?.is_some() {
+        return Err(Rejection::Malformed(format!("write ID {} has already been committed", seal.write_id)).into());
+    }
+    check_same(&present.commit, seal).map_err(Rejection::Malformed)?;
+    if present.commit.encryption
+        != (Encryption { compressed: present.commit.encryption.compressed, ..seal.encryption.clone() })
+    {
+        // Its keys were encrypted anew meanwhile.
+        return Err(Rejection::Changed(of()).into());
+    }
+    check_window(seal.write_id.time(), txn.at.time)?;
+    check_fences(seal, layout)?;
+    let survives = durability.accepted(layout, seal, promise, true)?;
+    let sealed = CommittedVersion {
+        degraded: !covers(&survives, &promise.durability_target),
+        durability_target: promise.durability_target.clone(),
+        commit: seal.clone(),
+        version: replace.version,
+        durability: survives,
+        term: txn.at.term,
+        index: txn.at.index,
+        // When the content was stored: the past is told by that.
+        time: if txn.has_history() { present.time } else { txn.at.time },
+        highest: present.highest,
+        settings: present.settings.clone(),
+        // Who stored the content; who asked for this encoding stands with the deletion of the other.
+        origin: present.origin.clone(),
+        deleted: None,
+        moved: std::collections::BTreeMap::new(),
+        details: None,
+    };
+    versions.store_replacement(txn, replace, &sealed)?;
+    tiering::note_recoded(txn.overlay, layout, (&present.commit, seal))?;
+    Ok(Outcome::Sealed { sealed: Box::new(sealed), first: true })
 }
 
 /// A replacement may change how the content is kept, and nothing of what it is.

@@ -18,14 +18,15 @@ use pacsvault_model::{
 };
 
 use crate::{
+    approval,
     audit::Event,
     context::{At, Stop},
     keys,
-    machine::Machine,
     objects::{note_replaced, objects_in},
     overlay::Overlay,
     state::{self, change_state, state},
     tables::{Table, extent, name, read, values, within},
+    txn::Txn,
 };
 
 /// Studies that one entry queues for new rules.
@@ -247,63 +248,47 @@ pub(crate) fn forget(overlay: &mut Overlay<'_>, study: &Extent) -> Result<(), Er
     store(overlay, study, &v1::Retention::default())
 }
 
-impl Machine {
-    /// Refuses while [`kept`].
-    pub(crate) fn check_free(&self, view: &dyn View, extent: &Extent) -> Result<(), Stop> {
-        kept(view, &self.governed.policy, extent)?.map_or(Ok(()), |why| Err(why.into()))
-    }
+/// Refuses while [`kept`].
+pub(crate) fn check_free(txn: &Txn<'_, '_>, extent: &Extent) -> Result<(), Stop> {
+    kept(txn.overlay, txn.policy, extent)?.map_or(Ok(()), |why| Err(why.into()))
+}
 
-    pub(crate) fn retain(
-        &mut self,
-        overlay: &mut Overlay<'_>,
-        at: At<'_>,
-        study: &Extent,
-        (seen, policy_version): (LogIndex, u64),
-        found: &v1::Retention,
-    ) -> Result<(), Stop> {
-        let Some(due) = read::<v1::DueRecord>(overlay, &Table::Due.of(study))? else { return Ok(()) };
-        if policy_version != self.governed.policy.message().version {
-            return Err(Rejection::Changed("the policy".to_owned()).into());
-        }
-        let rules = extend(overlay, study, found)?;
-        if due.index <= seen.0 {
-            overlay.delete(Table::Due.of(study));
-        }
-        if !rules.is_empty() {
-            // Not the date: it could tell a birthday.
-            self.append(overlay, at, Event::new("retain", Some(study.clone()), rules));
-        }
-        Ok(())
+pub(crate) fn apply_dates(
+    txn: &mut Txn<'_, '_>,
+    study: &Extent,
+    seen: LogIndex,
+    policy_version: u64,
+    found: &v1::Retention,
+) -> Result<(), Stop> {
+    let Some(due) = read::<v1::DueRecord>(txn.overlay, &Table::Due.of(study))? else { return Ok(()) };
+    if policy_version != txn.policy.message().version {
+        return Err(Rejection::Changed("the policy".to_owned()).into());
     }
+    let rules = extend(txn.overlay, study, found)?;
+    if due.index <= seen.0 {
+        txn.overlay.delete(Table::Due.of(study));
+    }
+    if !rules.is_empty() {
+        // Not the date: it could tell a birthday.
+        txn.record(Event::new("retain", Some(study.clone()), rules));
+    }
+    Ok(())
+}
 
-    pub(crate) fn hold(
-        &mut self,
-        overlay: &mut Overlay<'_>,
-        at: At<'_>,
-        extent: &Extent,
-        case: &str,
-        reason: &[u8],
-    ) -> Result<(), Stop> {
-        let (name, by) = (case.to_owned(), at.origin.proven());
-        let hold = v1::HoldRecord { scope: extent.to_string(), name, placed_by: by, since_millis: at.time.0 };
-        if place(overlay, extent, &hold)? {
-            self.append(overlay, at, Event { reason, ..Event::new("hold", Some(extent.clone()), case) });
-        }
-        Ok(())
+pub(crate) fn place_hold(txn: &mut Txn<'_, '_>, extent: &Extent, case: &str, reason: &[u8]) -> Result<(), Stop> {
+    let (name, by) = (case.to_owned(), txn.at.origin.proven());
+    let hold = v1::HoldRecord { scope: extent.to_string(), name, placed_by: by, since_millis: txn.at.time.0 };
+    if place(txn.overlay, extent, &hold)? {
+        txn.record(Event { reason, ..Event::new("hold", Some(extent.clone()), case) });
     }
+    Ok(())
+}
 
-    pub(crate) fn release_hold(
-        &mut self,
-        overlay: &mut Overlay<'_>,
-        at: At<'_>,
-        extent: &Extent,
-        case: &str,
-    ) -> Result<(), Stop> {
-        self.check_approved(at, extent.tenant.as_str())?;
-        if overlay.get(&hold_key(extent, case))?.is_some() {
-            overlay.delete(hold_key(extent, case));
-            self.append(overlay, at, Event::new("release", Some(extent.clone()), case));
-        }
-        Ok(())
+pub(crate) fn release_hold(txn: &mut Txn<'_, '_>, extent: &Extent, case: &str) -> Result<(), Stop> {
+    approval::check_approved(txn, extent.tenant.as_str())?;
+    if txn.overlay.get(&hold_key(extent, case))?.is_some() {
+        txn.overlay.delete(hold_key(extent, case));
+        txn.record(Event::new("release", Some(extent.clone()), case));
     }
+    Ok(())
 }

@@ -17,16 +17,17 @@ use pacsvault_model::{
         shares::{Share, id},
     },
     ids::{Date, Digest, Extent, LogIndex, WallMillis},
+    policy::Policy,
     wire::{frame, open, parse, text, v1},
 };
 
 use crate::{
     audit::Event,
-    context::{At, Stop},
+    context::Stop,
     keys,
-    machine::Machine,
     overlay::Overlay,
     tables::{Table, name, read, values},
+    txn::Txn,
 };
 
 const DAY_MILLIS: u64 = 86_400_000;
@@ -139,73 +140,64 @@ pub(crate) fn forget(overlay: &mut Overlay<'_>, study: &Extent) -> Result<(), Er
     Ok(())
 }
 
-impl Machine {
-    pub(crate) fn share(&mut self, overlay: &mut Overlay<'_>, at: At<'_>, share: &Share) -> Result<(), Stop> {
-        let id = id(share.digest);
-        if overlay.get(&id_row(&id))?.is_some() {
-            // The same proposal may come twice.
-            let is_same = by_digest(overlay, share.digest)?.is_some_and(|known| known.share.study == share.study);
-            let taken =
-                || Rejection::NotAllowed(format!("share link {id} already exists; retry with a new secret")).into();
-            return if is_same { Ok(()) } else { Err(taken()) };
-        }
-        let all = all_within(overlay, Table::Share.of(&Extent::all(&share.study.tenant)))?;
-        let (is_full, ended) = (all.len() >= SHARES_MAX, all.iter().filter(|one| !one.is_in_force(at.time)));
-        if all.len() - ended.clone().count() >= SHARES_MAX {
-            let text = format!(
-                "tenant {} has reached the limit of {SHARES_MAX} active share links; revoke some first",
-                share.study.tenant
-            );
-            return Err(Rejection::NotAllowed(text).into());
-        }
-        ended
-            .filter(|one| is_full || one.until().0.saturating_add(KEPT_MILLIS) <= at.time.0)
-            .for_each(|one| one.remove(overlay));
-        let new = Record {
-            share: share.clone(),
-            by: at.origin.proven(),
-            certificate: at.origin.principal.to_string(),
-            since: at.time,
-            index: at.index,
-            revoked_by: String::new(),
-        };
-        new.put(overlay);
-        overlay.put(id_row(&id), frame(&v1::SharedStudyRecord { scope: share.study.to_string() }));
-        let mut detail = format!("{id} until {}", Date(new.until()));
-        detail.extend(share.download.then_some(", download allowed"));
-        detail.extend(share.series.iter().map(|series| format!(", series {series}")));
-        let event = Event::new("share", Some(share.study.clone()), detail);
-        self.append(overlay, at, Event { reason: &share.recipient, purpose: &share.purpose, ..event });
-        Ok(())
+pub(crate) fn create(txn: &mut Txn<'_, '_>, share: &Share) -> Result<(), Stop> {
+    let id = id(share.digest);
+    if txn.overlay.get(&id_row(&id))?.is_some() {
+        // The same proposal may come twice.
+        let is_same = by_digest(txn.overlay, share.digest)?.is_some_and(|known| known.share.study == share.study);
+        let taken = || Rejection::NotAllowed(format!("share link {id} already exists; retry with a new secret")).into();
+        return if is_same { Ok(()) } else { Err(taken()) };
     }
-
-    pub(crate) fn unshare(
-        &mut self,
-        overlay: &mut Overlay<'_>,
-        at: At<'_>,
-        study: &Extent,
-        id: &str,
-    ) -> Result<(), Stop> {
-        let found = read(overlay, &row(study, id))?.ok_or_else(|| Rejection::NotFound("share link".to_owned()))?;
-        self.end_share(overlay, at, record(found)?, "");
-        Ok(())
+    let all = all_within(txn.overlay, Table::Share.of(&Extent::all(&share.study.tenant)))?;
+    let (is_full, ended) = (all.len() >= SHARES_MAX, all.iter().filter(|one| !one.is_in_force(txn.at.time)));
+    if all.len() - ended.clone().count() >= SHARES_MAX {
+        let text = format!(
+            "tenant {} has reached the limit of {SHARES_MAX} active share links; revoke some first",
+            share.study.tenant
+        );
+        return Err(Rejection::NotAllowed(text).into());
     }
+    ended
+        .filter(|one| is_full || one.until().0.saturating_add(KEPT_MILLIS) <= txn.at.time.0)
+        .for_each(|one| one.remove(txn.overlay));
+    let new = Record {
+        share: share.clone(),
+        by: txn.at.origin.proven(),
+        certificate: txn.at.origin.principal.to_string(),
+        since: txn.at.time,
+        index: txn.at.index,
+        revoked_by: String::new(),
+    };
+    new.put(txn.overlay);
+    txn.overlay.put(id_row(&id), frame(&v1::SharedStudyRecord { scope: share.study.to_string() }));
+    let mut detail = format!("{id} until {}", Date(new.until()));
+    detail.extend(share.download.then_some(", download allowed"));
+    detail.extend(share.series.iter().map(|series| format!(", series {series}")));
+    let event = Event::new("share", Some(share.study.clone()), detail);
+    txn.record(Event { reason: &share.recipient, purpose: &share.purpose, ..event });
+    Ok(())
+}
 
-    /// Ends the shares of whom the policy has revoked.
-    pub(crate) fn unshare_revoked(&mut self, overlay: &mut Overlay<'_>, at: At<'_>) -> Result<(), Error> {
-        for one in all_within(overlay, Table::Share.key(&[]))? {
-            if [&one.by, &one.certificate].into_iter().any(|subject| self.governed.policy.is_revoked(subject)) {
-                self.end_share(overlay, at, one, ", because its creator was blocked");
-            }
+pub(crate) fn revoke(txn: &mut Txn<'_, '_>, study: &Extent, id: &str) -> Result<(), Stop> {
+    let found = read(txn.overlay, &row(study, id))?.ok_or_else(|| Rejection::NotFound("share link".to_owned()))?;
+    end_share(txn, record(found)?, "");
+    Ok(())
+}
+
+/// Revokes the links created by any subject that the new `policy` blocks.
+pub(crate) fn revoke_blocked(txn: &mut Txn<'_, '_>, policy: &Policy) -> Result<(), Error> {
+    for one in all_within(txn.overlay, Table::Share.key(&[]))? {
+        if [&one.by, &one.certificate].into_iter().any(|subject| policy.is_revoked(subject)) {
+            end_share(txn, one, ", because its creator was blocked");
         }
-        Ok(())
     }
+    Ok(())
+}
 
-    pub(crate) fn end_share(&mut self, overlay: &mut Overlay<'_>, at: At<'_>, one: Record, why: &str) {
-        if one.is_in_force(at.time) {
-            let event = Event::new("revoke-share", Some(one.share.study.clone()), one.id() + why);
-            Record { revoked_by: at.origin.proven(), ..one }.put(overlay);
-            self.append(overlay, at, event);
-        }
+fn end_share(txn: &mut Txn<'_, '_>, one: Record, why: &str) {
+    if one.is_in_force(txn.at.time) {
+        let event = Event::new("revoke-share", Some(one.share.study.clone()), one.id() + why);
+        Record { revoked_by: txn.at.origin.proven(), ..one }.put(txn.overlay);
+        txn.record(event);
     }
 }

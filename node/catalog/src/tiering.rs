@@ -27,13 +27,12 @@ use pacsvault_model::{
 
 use crate::{
     audit::{self, Event},
-    context::{At, Stop},
-    keys,
-    machine::Machine,
-    objects,
+    context::Stop,
+    keys, objects,
     overlay::Overlay,
     tables::{Table, extent, name, read, values},
     trash,
+    txn::Txn,
 };
 
 /// Where a study stands.
@@ -184,7 +183,7 @@ pub(crate) fn note_changed(overlay: &mut Overlay<'_>, study: &Extent, now: WallM
 }
 
 /// An operator has given a study a profile: that ends its time in the cold.
-pub(crate) fn note_pinned(overlay: &mut Overlay<'_>, study: &Extent, now: WallMillis) -> Result<(), Error> {
+fn note_pinned(overlay: &mut Overlay<'_>, study: &Extent, now: WallMillis) -> Result<(), Error> {
     send_on(overlay, study, State::Recalling, now)
 }
 
@@ -222,116 +221,98 @@ pub(crate) fn check_profiles(policy: &Policy, layout: &Layout) -> Result<(), Rej
     unknown.map_or(Ok(()), |name| Err(Rejection::Unknown(format!("profile {name}"))))
 }
 
-impl Machine {
-    /// Somebody was shown something.
-    pub(crate) fn note_read(
-        &mut self,
-        overlay: &mut Overlay<'_>,
-        at: At<'_>,
-        accessed: &Accessed,
-    ) -> Result<(), Error> {
-        studies_read(at.origin, accessed).iter().try_for_each(|study| self.note_used(overlay, at, study))
-    }
+/// Somebody was shown something.
+pub(crate) fn note_read(txn: &mut Txn<'_, '_>, accessed: &Accessed) -> Result<(), Error> {
+    studies_read(txn.at.origin, accessed).iter().try_for_each(|study| note_used(txn, study))
+}
 
-    /// Somebody has read or written in `study`, if that is one.
-    pub(crate) fn note_used(&mut self, overlay: &mut Overlay<'_>, at: At<'_>, study: &Extent) -> Result<(), Error> {
-        let old = record(overlay, study)?;
-        let has_tier = self.governed.policy.cold_after_ms(study.tenant.as_str()).is_some();
-        if study.study().is_none() || (!has_tier && old == v1::TierRecord::default()) {
-            return Ok(());
-        }
-        let new = if is_away(&old) { turned(&old, State::Recalling, at.time) } else { old.clone() };
-        self.change_tier(overlay, at, study, (&old, &v1::TierRecord { used_millis: at.time.0, ..new }))
+/// Somebody has read or written in `study`, if that is one.
+pub(crate) fn note_used(txn: &mut Txn<'_, '_>, study: &Extent) -> Result<(), Error> {
+    let old = record(txn.overlay, study)?;
+    let has_tier = txn.policy.cold_after_ms(study.tenant.as_str()).is_some();
+    if study.study().is_none() || (!has_tier && old == v1::TierRecord::default()) {
+        return Ok(());
     }
+    let new = if is_away(&old) { turned(&old, State::Recalling, txn.at.time) } else { old.clone() };
+    change_tier(txn, study, &old, &v1::TierRecord { used_millis: txn.at.time.0, ..new })
+}
 
-    pub(crate) fn tier(
-        &mut self,
-        overlay: &mut Overlay<'_>,
-        at: At<'_>,
-        study: &Extent,
-        step: &Step,
-    ) -> Result<(), Stop> {
-        if study.study().is_none() {
-            return Err(Rejection::NotAllowed(format!(
-                "cannot change the tier of {study}: only studies can move between tiers"
-            ))
-            .into());
-        }
-        if !matches!(step, Step::Arrive(..)) && objects::objects_in(overlay, study)? == 0 {
-            return Err(Rejection::NotFound(format!("study {study}")).into());
-        }
-        let (layout, policy, old) = (self.initialised()?, &self.governed.policy, record(overlay, study)?);
-        let changed = || Stop::from(Rejection::Changed(format!("study {study}")));
-        let profile = policy.cold_profile(study.tenant.as_str()).unwrap_or_else(|| layout.default_profile.clone());
-        let cooling = v1::TierRecord { cold_profile: profile.to_string(), ..turned(&old, State::Cooling, at.time) };
-        let new = match (step, old.state()) {
-            (Step::Freeze, _) => match pinned(overlay, study)? {
-                None => cooling,
-                Some(name) => {
-                    let text = format!(
-                        "study {study} is pinned to profile {name}; to allow it to move to the cold tier, run \
-                         `pacsvault study set-profile --clear` for it"
-                    );
-                    return Err(Rejection::NotAllowed(text).into());
-                }
-            },
-            (Step::Cool, _) => {
-                let after_ms = policy.cold_after_ms(study.tenant.as_str()).ok_or_else(changed)?;
-                let is_due = may_cool(overlay, study, &old, WallMillis(at.time.0.saturating_sub(after_ms)))?;
-                is_due.then_some(cooling).ok_or_else(changed)?
-            }
-            // Of a hot one too: what came out of the trash, or a catalog that was made again, may hide cold versions.
-            (Step::Recall, _) => v1::TierRecord { used_millis: at.time.0, ..turned(&old, State::Recalling, at.time) },
-            (Step::Arrive(turn, bytes), State::Cooling) if *turn == old.generation => {
-                v1::TierRecord { bytes: Some(*bytes), ..turned(&old, State::Cold, at.time) }
-            }
-            (Step::Arrive(turn, _), State::Recalling) if *turn == old.generation => {
-                // What is in the trash has not come back with it.
-                let is_whole = trash::trashed(overlay, study)?.is_empty();
-                let hot_profile = if is_whole { String::new() } else { old.hot_profile.clone() };
-                v1::TierRecord { hot_profile, cold_profile: String::new(), ..turned(&old, State::Hot, at.time) }
-            }
-            (Step::Arrive(..), _) => return Err(changed()),
-        };
-        Ok(self.change_tier(overlay, at, study, (&old, &new))?)
+pub(crate) fn apply(txn: &mut Txn<'_, '_>, study: &Extent, step: &Step) -> Result<(), Stop> {
+    if study.study().is_none() {
+        return Err(Rejection::NotAllowed(format!(
+            "cannot change the tier of {study}: only studies can move between tiers"
+        ))
+        .into());
     }
-
-    /// Stores a record, and tells the audit log of another state.
-    pub(crate) fn change_tier(
-        &mut self,
-        overlay: &mut Overlay<'_>,
-        at: At<'_>,
-        study: &Extent,
-        (old, new): (&v1::TierRecord, &v1::TierRecord),
-    ) -> Result<(), Error> {
-        if old.state != new.state {
-            self.append(overlay, at, Event::new("tier", Some(study.clone()), word(new.state())));
-        }
-        store(overlay, study, old, new)
+    if !matches!(step, Step::Arrive(..)) && objects::objects_in(txn.overlay, study)? == 0 {
+        return Err(Rejection::NotFound(format!("study {study}")).into());
     }
-
-    pub(crate) fn set_study_profile(
-        &mut self,
-        overlay: &mut Overlay<'_>,
-        tenant: &Tenant,
-        study: &Uid,
-        profile: Option<&ProfileName>,
-    ) -> Result<Outcome, Stop> {
-        let layout = self.initialised()?;
-        let key = keys::study_profile(tenant, study);
-        match profile {
-            Some(name) if !layout.profiles.contains_key(name) => {
-                return Err(Rejection::Unknown(format!("profile {name}")).into());
-            }
+    let (layout, policy, old) = (txn.layout, txn.policy, record(txn.overlay, study)?);
+    let changed = || Stop::from(Rejection::Changed(format!("study {study}")));
+    let profile = policy.cold_profile(study.tenant.as_str()).unwrap_or_else(|| layout.default_profile.clone());
+    let cooling = v1::TierRecord { cold_profile: profile.to_string(), ..turned(&old, State::Cooling, txn.at.time) };
+    let new = match (step, old.state()) {
+        (Step::Freeze, _) => match pinned(txn.overlay, study)? {
+            None => cooling,
             Some(name) => {
-                overlay.put(key, frame(&v1::WantedProfile { profile: name.to_string() }));
-                note_pinned(overlay, &pacsvault_model::ids::Extent::of_study(tenant, study.clone()), self.time())?;
+                let text = format!(
+                    "study {study} is pinned to profile {name}; to allow it to move to the cold tier, run \
+                     `pacsvault study set-profile --clear` for it"
+                );
+                return Err(Rejection::NotAllowed(text).into());
             }
-            None if overlay.get(&key)?.is_some() => overlay.delete(key),
-            None => {}
+        },
+        (Step::Cool, _) => {
+            let after_ms = policy.cold_after_ms(study.tenant.as_str()).ok_or_else(changed)?;
+            let is_due = may_cool(txn.overlay, study, &old, WallMillis(txn.at.time.0.saturating_sub(after_ms)))?;
+            is_due.then_some(cooling).ok_or_else(changed)?
         }
-        Ok(Outcome::Done)
+        // Of a hot one too: what came out of the trash, or a catalog that was made again, may hide cold versions.
+        (Step::Recall, _) => {
+            v1::TierRecord { used_millis: txn.at.time.0, ..turned(&old, State::Recalling, txn.at.time) }
+        }
+        (Step::Arrive(turn, bytes), State::Cooling) if *turn == old.generation => {
+            v1::TierRecord { bytes: Some(*bytes), ..turned(&old, State::Cold, txn.at.time) }
+        }
+        (Step::Arrive(turn, _), State::Recalling) if *turn == old.generation => {
+            // What is in the trash has not come back with it.
+            let is_whole = trash::trashed(txn.overlay, study)?.is_empty();
+            let hot_profile = if is_whole { String::new() } else { old.hot_profile.clone() };
+            v1::TierRecord { hot_profile, cold_profile: String::new(), ..turned(&old, State::Hot, txn.at.time) }
+        }
+        (Step::Arrive(..), _) => return Err(changed()),
+    };
+    Ok(change_tier(txn, study, &old, &new)?)
+}
+
+/// Stores a record, and tells the audit log of another state.
+fn change_tier(txn: &mut Txn<'_, '_>, study: &Extent, old: &v1::TierRecord, new: &v1::TierRecord) -> Result<(), Error> {
+    if old.state != new.state {
+        txn.record(Event::new("tier", Some(study.clone()), word(new.state())));
     }
+    store(txn.overlay, study, old, new)
+}
+
+pub(crate) fn set_study_profile(
+    txn: &mut Txn<'_, '_>,
+    tenant: &Tenant,
+    study: &Uid,
+    profile: Option<&ProfileName>,
+) -> Result<Outcome, Stop> {
+    let layout = txn.layout;
+    let key = keys::study_profile(tenant, study);
+    match profile {
+        Some(name) if !layout.profiles.contains_key(name) => {
+            return Err(Rejection::Unknown(format!("profile {name}")).into());
+        }
+        Some(name) => {
+            txn.overlay.put(key, frame(&v1::WantedProfile { profile: name.to_string() }));
+            note_pinned(txn.overlay, &pacsvault_model::ids::Extent::of_study(tenant, study.clone()), txn.at.time)?;
+        }
+        None if txn.overlay.get(&key)?.is_some() => txn.overlay.delete(key),
+        None => {}
+    }
+    Ok(Outcome::Done)
 }
 
 /// Studies with a wanted profile, in key order, at most `limit`, after `after`; fewer only at the end.

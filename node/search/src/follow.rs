@@ -8,13 +8,17 @@ use std::{
     thread,
 };
 
+use pacsvault_catalog::{
+    digest::remembered_digest,
+    history::lookup,
+    studies::{all_studies, changed_studies, series_groups},
+};
 use pacsvault_keys::Keyring;
 use pacsvault_model::{
     catalog::{
         View,
         command::Attribute,
-        govern::past::lookup,
-        query::{ChangedStudy, SeriesGroup, all_studies, changed_studies, remembered_digest, series_groups},
+        query::{ChangedStudy, SeriesGroup},
     },
     documents::{correction_of, is_correction},
     ids::{Digest, LogIndex, Tenant, Uid, WallMillis},

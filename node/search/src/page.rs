@@ -1,10 +1,11 @@
 //! Computes one page of search results. Studies and series come from the database, and instances come from the catalog.
 
+use pacsvault_catalog::{history::list, studies};
 use pacsvault_consensus::Replica;
 use pacsvault_dicom::{Level, Patient, correction::correct, searched};
 use pacsvault_keys::Keys;
 use pacsvault_model::{
-    catalog::{CommittedVersion, command::Attribute, govern::past::list, query as catalog},
+    catalog::{CommittedVersion, command::Attribute},
     ids::Uid,
 };
 use pacsvault_ports::peer::{Find, FindLevel, FoundPage, Scope};
@@ -73,7 +74,7 @@ impl Searching<'_> {
         let view = self.replica()?.view();
         let mut found = Vec::new();
         for uid in uids.iter().filter_map(|uid| uid.parse::<Uid>().ok()) {
-            found.extend(catalog::by_uid(view.as_ref(), &self.find.tenant, &uid).map_err(unreadable)?);
+            found.extend(studies::by_uid(view.as_ref(), &self.find.tenant, &uid).map_err(unreadable)?);
         }
         Ok(found)
     }

@@ -10,13 +10,10 @@ use std::{
     time::Duration,
 };
 
+use pacsvault_catalog::{history, state, studies::all_studies};
 use pacsvault_keys::Keyring;
 use pacsvault_model::{
-    catalog::{
-        View,
-        govern::{self, past},
-        query::all_studies,
-    },
+    catalog::View,
     ids::{Tenant, WallMillis},
 };
 use pacsvault_ports::env::SharedEnv;
@@ -73,7 +70,7 @@ impl PastCache {
         time: WallMillis,
     ) -> Result<Arc<Past>, String> {
         let mut kept = self.latest.lock().unwrap_or_else(PoisonError::into_inner);
-        let subject = (tenant.clone(), time, govern::state(view).map_err(|error| error.to_string())?.purges);
+        let subject = (tenant.clone(), time, state::state(view).map_err(|error| error.to_string())?.purges);
         let past = match kept.take().filter(|(past, _)| past.subject == subject) {
             Some((past, _)) => past,
             None => {
@@ -107,7 +104,7 @@ fn turn_back(
         let mut studies = all_studies(view, last.as_ref(), STUDIES_AT_ONCE).map_err(|error| error.to_string())?;
         let mut changed = Vec::new();
         for study in studies.iter().filter(|study| study.tenant == *tenant) {
-            let groups = past::series_groups(view, tenant, &study.study, time).map_err(|error| error.to_string())?;
+            let groups = history::series_groups(view, tenant, &study.study, time).map_err(|error| error.to_string())?;
             changed.extend(groups.map(|groups| study_rows(view, keyring, study, groups, Some(time))).transpose()?);
         }
         database.write(&changed, None).map_err(|error| error.to_string())?;

@@ -6,9 +6,10 @@
 use std::{fs, path::PathBuf, sync::Arc, time::Duration};
 
 use futures::future::select;
+use pacsvault_catalog::digest::remembered_digest;
 use pacsvault_consensus::Replica;
 use pacsvault_keys::{Keyring, Keys};
-use pacsvault_model::{catalog::query::remembered_digest, ids::LogIndex};
+use pacsvault_model::ids::LogIndex;
 use pacsvault_ports::{
     BoxFuture,
     env::{SharedEnv, blocking, tick, timeout},

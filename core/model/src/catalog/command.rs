@@ -2,8 +2,28 @@
 
 use bytes::Bytes;
 
-use crate::{catalog::{audit::Accessed, buckets::{Change, Put}, history::Point, recovery, reports::Report, retention::Pseudonym, shares::Share, staged::{STAGING_VERSION, Settle, Stage}, tiering}, cluster_version::{BUCKETS_VERSION, GOVERNANCE_VERSION, HISTORY_VERSION}, encoding::v1, ids::{ClusterId, Digest, Extent, Incarnation, LogIndex, NodeId, NodeName, ObjectKey, ProfileName, ShardIndex, SiteName, Span, StripeIndex, Tenant, Uid, VersionNumber, VolumeId, WallMillis, WriteId}, layout::{NodeState, Profile, Roles, VolumeState}, policy::Policy, shard::ShardId};
-
+use crate::{
+    catalog::{
+        audit::Accessed,
+        buckets::{Change, Put},
+        history::Point,
+        recovery,
+        reports::Report,
+        retention::Pseudonym,
+        shares::Share,
+        staged::{STAGING_VERSION, Settle, Stage},
+        tiering,
+    },
+    cluster_version::{BUCKETS_VERSION, GOVERNANCE_VERSION, HISTORY_VERSION},
+    encoding::v1,
+    ids::{
+        ClusterId, Digest, Extent, Incarnation, LogIndex, NodeId, NodeName, ObjectKey, ProfileName, ShardIndex,
+        SiteName, Span, StripeIndex, Tenant, Uid, VersionNumber, VolumeId, WallMillis, WriteId,
+    },
+    layout::{NodeState, Profile, Roles, VolumeState},
+    policy::Policy,
+    shard::ShardId,
+};
 
 pub use super::record::{CommitRecord, CommittedVersion, Deletion, Moved, StripeRecord};
 pub use crate::attribute::Attribute;

@@ -1,6 +1,10 @@
 //! Reports of backups, verifications, restore tests and offline media.
 
-use crate::{encoding::{Invalid, Parsed, v1}, ids::WallMillis, policy::check_label};
+use crate::{
+    encoding::{Invalid, Parsed, v1},
+    ids::WallMillis,
+    policy::check_label,
+};
 
 /// Longest detail of a report.
 pub const DETAIL_BYTES_MAX: usize = 300;

@@ -2,8 +2,10 @@
 
 use bytes::Bytes;
 
-use crate::{encoding::{Invalid, Parsed, fixed, raw, text, v1}, ids::{Digest, Extent, Uid}};
-
+use crate::{
+    encoding::{Invalid, Parsed, fixed, raw, text, v1},
+    ids::{Digest, Extent, Uid},
+};
 
 /// How secrets begin. They travel in the place of a person's token, so a node of an earlier release refuses them.
 pub const SECRET_PREFIX: &str = "share-";

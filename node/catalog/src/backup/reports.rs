@@ -27,13 +27,13 @@ use crate::{
     access,
     audit::Event,
     context::{At, Stop},
-    machine::Machine,
     objects::tenants,
     overlay::Overlay,
     shares,
     tables::{Table, read, values, within},
     tiering,
     trash::{self, Space, space_of},
+    txn::Txn,
 };
 
 const DAY_MILLIS: u64 = 86_400_000;
@@ -169,48 +169,45 @@ pub(crate) fn adopt(overlay: &mut Overlay<'_>, last: &Report, record: &v1::JobRe
     Ok(is_new)
 }
 
-impl Machine {
-    pub(crate) fn report(&mut self, overlay: &mut Overlay<'_>, at: At<'_>, report: &Report) -> Result<(), Stop> {
-        let v1::JobReport { name, ok, objects, bytes, took_ms, .. } = report.message();
-        let kind = report.kind().as_str();
-        let (key, now) = (row(report.kind(), name), at.time);
-        let known: Option<v1::JobReportRecord> = read(overlay, &key)?;
-        if report.message().retired {
-            if is_job(at) {
-                return Err(Rejection::NotAllowed(
-                    "only an operator can retire a backup repository or medium".to_owned(),
-                )
-                .into());
-            }
-            known.ok_or_else(|| Rejection::NotFound(format!("{kind} report for {name}")))?;
-            overlay.delete(key);
-            self.append(overlay, at, Event::new("retire", None, format!("{kind} {name}")));
-            return Ok(());
-        }
-        let names_max = if is_job(at) { report.kind().names_max() / 4 * 3 } else { report.kind().names_max() };
-        if known.is_none() && within(overlay, row(report.kind(), ""), names_max)?.len() == names_max {
-            let text = format!(
-                "the limit of {names_max} names for {kind} reports has been reached; an operator must retire one first"
+pub(crate) fn apply(txn: &mut Txn<'_, '_>, report: &Report) -> Result<(), Stop> {
+    let v1::JobReport { name, ok, objects, bytes, took_ms, .. } = report.message();
+    let kind = report.kind().as_str();
+    let (key, now) = (row(report.kind(), name), txn.at.time);
+    let known: Option<v1::JobReportRecord> = read(txn.overlay, &key)?;
+    if report.message().retired {
+        if is_job(txn.at) {
+            return Err(
+                Rejection::NotAllowed("only an operator can retire a backup repository or medium".to_owned()).into()
             );
-            return Err(Rejection::NotAllowed(text).into());
         }
-        if is_job(at) {
-            check_same_medium(report, known.as_ref())?;
-            count(overlay, now)?;
-        }
-        let mut record = known.unwrap_or(v1::JobReportRecord { first_millis: now.0, ..v1::JobReportRecord::default() });
-        if !(is_job(at) && is_failure_of_others(&record)) {
-            if *ok {
-                (record.due_millis, record.good_millis) = (next_due(report, &record, at), now.0);
-            }
-            (record.last, record.at_millis, record.by) = (Some(report.message().clone()), now.0, at.origin.proven());
-            overlay.put(key, frame(&record));
-        }
-        let outcome = if *ok { "succeeded" } else { "failed" };
-        let detail = format!("{kind} {name} {outcome}: {objects} objects, {bytes} bytes, {took_ms} ms");
-        self.append(overlay, at, Event::new("report", None, detail));
-        Ok(())
+        known.ok_or_else(|| Rejection::NotFound(format!("{kind} report for {name}")))?;
+        txn.overlay.delete(key);
+        txn.record(Event::new("retire", None, format!("{kind} {name}")));
+        return Ok(());
     }
+    let names_max = if is_job(txn.at) { report.kind().names_max() / 4 * 3 } else { report.kind().names_max() };
+    if known.is_none() && within(txn.overlay, row(report.kind(), ""), names_max)?.len() == names_max {
+        let text = format!(
+            "the limit of {names_max} names for {kind} reports has been reached; an operator must retire one first"
+        );
+        return Err(Rejection::NotAllowed(text).into());
+    }
+    if is_job(txn.at) {
+        check_same_medium(report, known.as_ref())?;
+        count(txn.overlay, now)?;
+    }
+    let mut record = known.unwrap_or(v1::JobReportRecord { first_millis: now.0, ..v1::JobReportRecord::default() });
+    if !(is_job(txn.at) && is_failure_of_others(&record)) {
+        if *ok {
+            (record.due_millis, record.good_millis) = (next_due(report, &record, txn.at), now.0);
+        }
+        (record.last, record.at_millis, record.by) = (Some(report.message().clone()), now.0, txn.at.origin.proven());
+        txn.overlay.put(key, frame(&record));
+    }
+    let outcome = if *ok { "succeeded" } else { "failed" };
+    let detail = format!("{kind} {name} {outcome}: {objects} objects, {bytes} bytes, {took_ms} ms");
+    txn.record(Event::new("report", None, detail));
+    Ok(())
 }
 
 /// [`Space`] of each tenant that has ever stored.

@@ -32,14 +32,17 @@ use prost::Message;
 use crate::{
     audit::Event,
     context::{At, Stop, not_allowed},
+    deletion,
+    durability::Durability,
     keys,
-    machine::Machine,
     object_lock::{self, check_fits, first_terms, lasting, mode, note_expiry, retained},
     objects::{self, by_instance, counts, is_marker, is_null, older_live, read_object, read_version},
     overlay::Overlay,
     tables::{Table, name, read, within},
     trash::is_trashed,
+    txn::Txn,
     validation::{check_structure, living, next_version, sealed_before},
+    versions::Versions,
 };
 
 /// Most settings of a bucket; gateways know three.
@@ -60,7 +63,7 @@ pub(crate) fn plain(bucket: &BucketName) -> v1::BucketRecord {
     v1::BucketRecord { name: bucket.to_string(), ..v1::BucketRecord::default() }
 }
 
-pub(crate) fn existing(view: &dyn View, extent: &Extent) -> Result<v1::BucketRecord, Stop> {
+fn existing(view: &dyn View, extent: &Extent) -> Result<v1::BucketRecord, Stop> {
     find(view, extent)?.ok_or_else(|| Rejection::NotFound(format!("bucket {extent}")).into())
 }
 
@@ -73,7 +76,7 @@ fn check_begun(view: &dyn View, extent: &Extent, upload: &v1::UploadRecord) -> R
     found.map(drop).ok_or_else(|| Rejection::NotFound("multipart upload".to_owned()).into())
 }
 
-pub(crate) fn key_in(extent: &Extent, object: &str) -> Result<ObjectKey, Rejection> {
+fn key_in(extent: &Extent, object: &str) -> Result<ObjectKey, Rejection> {
     let name: ObjectName = object.parse().map_err(not_allowed)?;
     let bucket = extent.bucket().ok_or_else(|| not_allowed(format!("{extent} is not a bucket")))?;
     Ok(ObjectKey::in_bucket(extent.tenant.clone(), bucket.clone(), name))
@@ -161,169 +164,156 @@ fn set_versioning(bucket: &mut v1::BucketRecord, wanted: i32) -> Result<(), Reje
     }
 }
 
-impl Machine {
-    pub(crate) fn put(&mut self, overlay: &mut Overlay<'_>, at: At<'_>, put: &Put) -> Result<Outcome, Stop> {
-        let (Put { seal, options }, layout) = (put, self.initialised()?);
-        let (named, promise) = self.profiles_of(&layout, seal)?;
-        check_structure(seal, named, &layout).map_err(Rejection::Malformed)?;
-        if let Some(earlier) = by_instance(overlay, seal.write_id)? {
-            return Ok(sealed_before(&layout, seal, living(overlay, earlier)?)?);
-        }
-        if self.own_stage(seal)?.is_some() {
-            return Err(Rejection::Unsettled.into());
-        }
-        let (is_part, extent, name) = (is_part(put)?, Extent::of(&seal.key), keys::object_name(&seal.key));
-        let bucket = existing(overlay, &extent)?;
-        options.upload.iter().try_for_each(|upload| check_begun(overlay, &extent, upload))?;
-        let object = read_object(overlay, &name)?.unwrap_or_default();
-        check_expected(&object, options.expected)?;
-        let versioning = if is_part { v1::Versioning::Never } else { bucket.versioning() };
-        let asked = options.settings.clone().unwrap_or_default();
-        let terms = v1::VersionSettings { is_null: versioning != v1::Versioning::Enabled, ..asked };
-        let terms = object_lock::first_terms(&bucket, at, seal, terms)?;
-        let worth = self.worth(&layout, seal, promise);
-        let sealed =
-            CommittedVersion { settings: terms, ..next_version(&layout, at, seal, &object, (promise, worth))? };
-        let doomed = replaced(overlay, (&name, &object), versioning)?;
-        // Counted by bucket: a writer must not be able to stop all deleting in its tenant.
-        self.allow_discarding(overlay, at, (&seal.key, &extent), &doomed)?;
-
-        self.store_sealed(overlay, at, &name, object, &sealed)?;
-        self.discard(overlay, at, &seal.key, doomed)?;
-        if let Some(upload) = options.upload.as_ref().filter(|_| !is_part) {
-            self.end_upload(overlay, at, &extent, upload)?;
-        }
-        // From now on it outlives its objects.
-        if bucket.created_millis == 0 {
-            overlay.put(Table::Bucket.of(&extent), frame(&v1::BucketRecord { created_millis: at.time.0, ..bucket }));
-        }
-        Ok(Outcome::Sealed { sealed: Box::new(sealed), first: true })
+pub(crate) fn put(
+    txn: &mut Txn<'_, '_>,
+    versions: &mut Versions,
+    durability: &mut Durability,
+    put: &Put,
+) -> Result<Outcome, Stop> {
+    let Put { seal, options } = put;
+    let layout = txn.layout;
+    let (named, promise) = durability.profiles_of(layout, seal)?;
+    check_structure(seal, named, layout).map_err(Rejection::Malformed)?;
+    if let Some(earlier) = by_instance(txn.overlay, seal.write_id)? {
+        return Ok(sealed_before(layout, seal, living(txn.overlay, earlier)?)?);
     }
-
-    pub(crate) fn change_bucket(
-        &mut self,
-        overlay: &mut Overlay<'_>,
-        at: At<'_>,
-        Change { extent, kind }: &Change,
-    ) -> Result<Outcome, Stop> {
-        self.initialised()?;
-        // The first policy sets the retention clock to whatever wall clocks say then.
-        if matches!(kind, Kind::Create(true) | Kind::Lock(_)) && self.governed.policy.message().version == 0 {
-            return Err(not_allowed(
-                "cannot enable Object Lock: the cluster has no access policy yet; `pacsvault access-key create` \
-                 creates one",
-            )
-            .into());
-        }
-        match kind {
-            Kind::Create(has_lock) => {
-                self.create_bucket(overlay, at, extent, has_lock.then(v1::ObjectLock::default))?
-            }
-            Kind::Remove(_) => self.remove_bucket(overlay, at, extent)?,
-            Kind::Versioning(wanted) => {
-                let detail = if *wanted == v1::Versioning::Enabled as i32 {
-                    "versioning enabled"
-                } else {
-                    "versioning suspended"
-                };
-                self.set_up(overlay, at, (extent, detail), |bucket| set_versioning(bucket, *wanted))?;
-            }
-            Kind::Lock(wanted) => {
-                self.set_up(overlay, at, (extent, &object_lock::default_in_words(wanted)), |it| {
-                    object_lock::set(it, *wanted)
-                })?;
-            }
-            Kind::Setting(setting) => self.set_up(overlay, at, (extent, &setting.name), |it| set(it, setting))?,
-            Kind::UpdateVersion(amend) => self.amend(overlay, at, extent, amend)?,
-            Kind::Delete(v1::VersionName { name, version }) => {
-                let at = At { bypasses_governance: true, ..at };
-                return self.delete(overlay, at, &key_in(extent, name)?, Some(VersionNumber(*version)));
-            }
-            Kind::BeginUpload(upload) => begin_upload(overlay, at, extent, upload)?,
-            Kind::AbortUpload(upload) => self.end_upload(overlay, at, extent, upload)?,
-        }
-        Ok(Outcome::Done)
+    if versions.staging.own_stage(seal)?.is_some() {
+        return Err(Rejection::Unsettled.into());
     }
+    let (is_part, extent, name) = (is_part(put)?, Extent::of(&seal.key), keys::object_name(&seal.key));
+    let bucket = existing(txn.overlay, &extent)?;
+    options.upload.iter().try_for_each(|upload| check_begun(txn.overlay, &extent, upload))?;
+    let object = read_object(txn.overlay, &name)?.unwrap_or_default();
+    check_expected(&object, options.expected)?;
+    let versioning = if is_part { v1::Versioning::Never } else { bucket.versioning() };
+    let asked = options.settings.clone().unwrap_or_default();
+    let terms = v1::VersionSettings { is_null: versioning != v1::Versioning::Enabled, ..asked };
+    let terms = object_lock::first_terms(&bucket, txn.at, seal, terms)?;
+    let worth = durability.worth(layout, seal, promise);
+    let sealed = CommittedVersion { settings: terms, ..next_version(layout, txn.at, seal, &object, (promise, worth))? };
+    let doomed = replaced(txn.overlay, (&name, &object), versioning)?;
+    // Counted by bucket: a writer must not be able to stop all deleting in its tenant.
+    deletion::allow_discarding(txn, &seal.key, &extent, &doomed)?;
 
-    pub(crate) fn create_bucket(
-        &mut self,
-        overlay: &mut Overlay<'_>,
-        at: At<'_>,
-        extent: &Extent,
-        lock: Option<v1::ObjectLock>,
-    ) -> Result<(), Stop> {
-        let name = extent.bucket().filter(|name| name.as_str() != STUDIES);
-        let name =
-            name.ok_or_else(|| not_allowed(format!("cannot create bucket {extent}: the name is reserved or invalid")))?;
-        match find(overlay, extent)? {
-            Some(known) if known.lock.is_none() && lock.is_some() => {
-                Err(Rejection::Unmet(format!("bucket {extent} already exists without Object Lock")).into())
-            }
-            Some(_) => Ok(()),
-            None => {
-                let versioning = if lock.is_some() { v1::Versioning::Enabled } else { v1::Versioning::Never } as i32;
-                let bucket = v1::BucketRecord { created_millis: at.time.0, versioning, lock, ..plain(name) };
-                overlay.put(Table::Bucket.of(extent), frame(&bucket));
-                let detail = if lock.is_some() { "with Object Lock" } else { "" };
-                self.append(overlay, at, Event::new("create-bucket", Some(extent.clone()), detail));
-                Ok(())
-            }
+    versions.store_version(txn, &name, object, &sealed)?;
+    deletion::discard(txn, versions, &seal.key, doomed)?;
+    if let Some(upload) = options.upload.as_ref().filter(|_| !is_part) {
+        end_upload(txn, versions, &extent, upload)?;
+    }
+    // From now on it outlives its objects.
+    if bucket.created_millis == 0 {
+        txn.overlay
+            .put(Table::Bucket.of(&extent), frame(&v1::BucketRecord { created_millis: txn.at.time.0, ..bucket }));
+    }
+    Ok(Outcome::Sealed { sealed: Box::new(sealed), first: true })
+}
+
+pub(crate) fn apply(
+    txn: &mut Txn<'_, '_>,
+    versions: &mut Versions,
+    Change { extent, kind }: &Change,
+) -> Result<Outcome, Stop> {
+    // The first policy sets the retention clock to whatever wall clocks say then.
+    if matches!(kind, Kind::Create(true) | Kind::Lock(_)) && txn.policy.message().version == 0 {
+        return Err(not_allowed(
+            "cannot enable Object Lock: the cluster has no access policy yet; `pacsvault access-key create` \
+             creates one",
+        )
+        .into());
+    }
+    match kind {
+        Kind::Create(has_lock) => create_bucket(txn, extent, has_lock.then(v1::ObjectLock::default))?,
+        Kind::Remove(_) => remove_bucket(txn, versions, extent)?,
+        Kind::Versioning(wanted) => {
+            let detail =
+                if *wanted == v1::Versioning::Enabled as i32 { "versioning enabled" } else { "versioning suspended" };
+            configure(txn, extent, detail, |bucket| set_versioning(bucket, *wanted))?;
+        }
+        Kind::Lock(wanted) => {
+            configure(txn, extent, &object_lock::default_in_words(wanted), |it| object_lock::set(it, *wanted))?;
+        }
+        Kind::Setting(setting) => configure(txn, extent, &setting.name, |it| set(it, setting))?,
+        Kind::UpdateVersion(amend) => update_version(txn, versions, extent, amend)?,
+        Kind::Delete(v1::VersionName { name, version }) => {
+            let txn = &mut txn.with(At { bypasses_governance: true, ..txn.at });
+            return deletion::delete(txn, versions, &key_in(extent, name)?, Some(VersionNumber(*version)));
+        }
+        Kind::BeginUpload(upload) => begin_upload(txn.overlay, txn.at, extent, upload)?,
+        Kind::AbortUpload(upload) => end_upload(txn, versions, extent, upload)?,
+    }
+    Ok(Outcome::Done)
+}
+
+fn create_bucket(txn: &mut Txn<'_, '_>, extent: &Extent, lock: Option<v1::ObjectLock>) -> Result<(), Stop> {
+    let name = extent.bucket().filter(|name| name.as_str() != STUDIES);
+    let name =
+        name.ok_or_else(|| not_allowed(format!("cannot create bucket {extent}: the name is reserved or invalid")))?;
+    match find(txn.overlay, extent)? {
+        Some(known) if known.lock.is_none() && lock.is_some() => {
+            Err(Rejection::Unmet(format!("bucket {extent} already exists without Object Lock")).into())
+        }
+        Some(_) => Ok(()),
+        None => {
+            let versioning = if lock.is_some() { v1::Versioning::Enabled } else { v1::Versioning::Never } as i32;
+            let bucket = v1::BucketRecord { created_millis: txn.at.time.0, versioning, lock, ..plain(name) };
+            txn.overlay.put(Table::Bucket.of(extent), frame(&bucket));
+            let detail = if lock.is_some() { "with Object Lock" } else { "" };
+            txn.record(Event::new("create-bucket", Some(extent.clone()), detail));
+            Ok(())
         }
     }
+}
 
-    pub(crate) fn remove_bucket(&mut self, overlay: &mut Overlay<'_>, at: At<'_>, extent: &Extent) -> Result<(), Stop> {
-        if find(overlay, extent)?.is_none() {
-            return Ok(());
-        }
-        self.check_settled(extent)?;
-        if objects::objects_in(overlay, extent)? > 0 || !within(overlay, Table::Upload.of(extent), 1)?.is_empty() {
-            return Err(Rejection::Unmet(format!("bucket {extent} is not empty")).into());
-        }
-        overlay.delete(Table::Bucket.of(extent));
-        self.append(overlay, at, Event::new("delete-bucket", Some(extent.clone()), ""));
-        Ok(())
+fn remove_bucket(txn: &mut Txn<'_, '_>, versions: &mut Versions, extent: &Extent) -> Result<(), Stop> {
+    if find(txn.overlay, extent)?.is_none() {
+        return Ok(());
     }
+    versions.staging.check_settled(extent)?;
+    if objects::objects_in(txn.overlay, extent)? > 0 || !within(txn.overlay, Table::Upload.of(extent), 1)?.is_empty() {
+        return Err(Rejection::Unmet(format!("bucket {extent} is not empty")).into());
+    }
+    txn.overlay.delete(Table::Bucket.of(extent));
+    txn.record(Event::new("delete-bucket", Some(extent.clone()), ""));
+    Ok(())
+}
 
-    pub(crate) fn set_up(
-        &mut self,
-        overlay: &mut Overlay<'_>,
-        at: At<'_>,
-        (extent, detail): (&Extent, &str),
-        change: impl FnOnce(&mut v1::BucketRecord) -> Result<(), Rejection>,
-    ) -> Result<(), Stop> {
-        let mut bucket = existing(overlay, extent)?;
-        change(&mut bucket)?;
-        overlay.put(Table::Bucket.of(extent), frame(&bucket));
-        self.append(overlay, at, Event::new("set-bucket", Some(extent.clone()), detail));
-        Ok(())
-    }
+fn configure(
+    txn: &mut Txn<'_, '_>,
+    extent: &Extent,
+    detail: &str,
+    change: impl FnOnce(&mut v1::BucketRecord) -> Result<(), Rejection>,
+) -> Result<(), Stop> {
+    let mut bucket = existing(txn.overlay, extent)?;
+    change(&mut bucket)?;
+    txn.overlay.put(Table::Bucket.of(extent), frame(&bucket));
+    txn.record(Event::new("set-bucket", Some(extent.clone()), detail));
+    Ok(())
+}
 
-    /// Forgets an upload, if it is there, and deletes its parts: at most [`PARTS_MAX`], in some tenths of a second.
-    pub(crate) fn end_upload(
-        &mut self,
-        overlay: &mut Overlay<'_>,
-        at: At<'_>,
-        extent: &Extent,
-        upload: &v1::UploadRecord,
-    ) -> Result<(), Error> {
-        let row = upload_row(extent, &upload.name, &upload.id);
-        if overlay.get(&row)?.is_none() {
-            return Ok(());
-        }
-        overlay.delete(row);
-        let parts = keys::object(&[&name(extent), parts_prefix(&upload.id).as_bytes()].concat());
-        for (_, value) in within(overlay, parts, PARTS_MAX as usize)? {
-            let Some(part) = open::<v1::ObjectRecord>("object record", &value)?.live else { continue };
-            let seal = required("commit", part.commit)?;
-            if is_disposable(&seal.media_type)
-                && let Err(Stop::Fail(error)) =
-                    self.delete(overlay, at, &parse("key", seal.key)?, Some(VersionNumber(part.version)))
-            {
-                return Err(error);
-            }
-        }
-        Ok(())
+/// Forgets an upload, if it is there, and deletes its parts: at most [`PARTS_MAX`], in some tenths of a second.
+fn end_upload(
+    txn: &mut Txn<'_, '_>,
+    versions: &mut Versions,
+    extent: &Extent,
+    upload: &v1::UploadRecord,
+) -> Result<(), Error> {
+    let row = upload_row(extent, &upload.name, &upload.id);
+    if txn.overlay.get(&row)?.is_none() {
+        return Ok(());
     }
+    txn.overlay.delete(row);
+    let parts = keys::object(&[&name(extent), parts_prefix(&upload.id).as_bytes()].concat());
+    for (_, value) in within(txn.overlay, parts, PARTS_MAX as usize)? {
+        let Some(part) = open::<v1::ObjectRecord>("object record", &value)?.live else { continue };
+        let seal = required("commit", part.commit)?;
+        if is_disposable(&seal.media_type)
+            && let Err(Stop::Fail(error)) =
+                deletion::delete(txn, versions, &parse("key", seal.key)?, Some(VersionNumber(part.version)))
+        {
+            return Err(error);
+        }
+    }
+    Ok(())
 }
 
 fn begin_upload(overlay: &mut Overlay<'_>, at: At<'_>, extent: &Extent, upload: &v1::UploadRecord) -> Result<(), Stop> {
@@ -342,75 +332,67 @@ fn begin_upload(overlay: &mut Overlay<'_>, at: At<'_>, extent: &Extent, upload: 
     Ok(())
 }
 
-impl Machine {
-    /// The terms of what is sealed through another door than S3: the default of a bucket holds there, too.
-    pub(crate) fn plain_terms(
-        &self,
-        view: &dyn View,
-        at: At<'_>,
-        seal: &CommitRecord,
-    ) -> Result<v1::VersionSettings, Stop> {
-        match self.has_buckets().then(|| find(view, &Extent::of(&seal.key))).transpose()?.flatten() {
-            Some(bucket) => Ok(first_terms(&bucket, at, seal, v1::VersionSettings::default())?),
-            None => Ok(v1::VersionSettings::default()),
-        }
+/// The terms of what is sealed through another door than S3: the default of a bucket holds there, too.
+pub(crate) fn default_settings(txn: &Txn<'_, '_>, seal: &CommitRecord) -> Result<v1::VersionSettings, Stop> {
+    match txn.has_buckets().then(|| find(txn.overlay, &Extent::of(&seal.key))).transpose()?.flatten() {
+        Some(bucket) => Ok(first_terms(&bucket, txn.at, seal, v1::VersionSettings::default())?),
+        None => Ok(v1::VersionSettings::default()),
     }
+}
 
-    pub(crate) fn amend(
-        &mut self,
-        overlay: &mut Overlay<'_>,
-        at: At<'_>,
-        extent: &Extent,
-        amend: &v1::UpdateVersion,
-    ) -> Result<(), Stop> {
-        let of = required("version", amend.version.as_ref()).map_err(not_allowed)?;
-        let (bucket, key, version) = (existing(overlay, extent)?, key_in(extent, &of.name)?, VersionNumber(of.version));
-        if self.staged.contains_key(&key) {
-            return Err(Rejection::Unsettled.into());
-        }
-        let name = keys::object_name(&key);
-        let is_there = |record: &v1::StoredVersion| record.deleted.is_none() && !is_marker(record) && counts(record);
-        let mut record = match read_version(overlay, &name, version)?.filter(is_there) {
-            Some(record) if !is_trashed(overlay, &name, version.0)? => record,
-            _ => return Err(Rejection::NotFound(format!("version {version} of {key}")).into()),
-        };
-        let mut terms = record.settings.take().unwrap_or_default();
-        let (action, detail) = match required("kind", amend.kind.as_ref()).map_err(not_allowed)? {
-            Update::Retention(new) => {
-                let is_weaker =
-                    |old: &v1::RetainUntil| new.until_millis < old.until_millis || new.compliance != old.compliance;
-                let overridden = lasting(overlay, &terms)?.filter(is_weaker);
-                if let Some(old) = overridden.filter(|old| old.compliance || !amend.bypass_governance) {
-                    return Err(retained(&key, version.0, old));
-                }
-                terms.retention = Some(*new).filter(|new| new.until_millis > 0);
-                let action = if overridden.is_some() { "bypass-governance" } else { "retain" };
-                (action, format!(" until {}, {}", Date(WallMillis(new.until_millis)), mode(new.compliance)))
-            }
-            Update::LegalHold(is_on) => {
-                terms.legal_hold = Some(*is_on);
-                (if *is_on { "hold" } else { "release" }, String::new())
-            }
-            Update::Tags(tags) => {
-                terms.tags = tags.clone();
-                ("tag", String::new())
-            }
-        };
-        check_fits(&bucket, &terms)?;
-
-        note_expiry(overlay, &terms);
-        record.settings = Some(terms).filter(|terms| *terms != v1::VersionSettings::default());
-        let object = read_object(overlay, &name)?.unwrap_or_default();
-        let current = if object.live.as_ref().is_some_and(|live| live.version == version.0) {
-            Some(record)
-        } else {
-            overlay.put(keys::version(&name, version), frame(&record));
-            object.live.clone()
-        };
-        self.set_current(overlay, at, &key, &object, current)?;
-        let mut event = Event::of_version(action, &key, version);
-        event.detail.push_str(&detail);
-        self.append(overlay, at, event);
-        Ok(())
+fn update_version(
+    txn: &mut Txn<'_, '_>,
+    versions: &mut Versions,
+    extent: &Extent,
+    amend: &v1::UpdateVersion,
+) -> Result<(), Stop> {
+    let of = required("version", amend.version.as_ref()).map_err(not_allowed)?;
+    let (bucket, key, version) = (existing(txn.overlay, extent)?, key_in(extent, &of.name)?, VersionNumber(of.version));
+    if versions.staging.contains(&key) {
+        return Err(Rejection::Unsettled.into());
     }
+    let name = keys::object_name(&key);
+    let is_there = |record: &v1::StoredVersion| record.deleted.is_none() && !is_marker(record) && counts(record);
+    let mut record = match read_version(txn.overlay, &name, version)?.filter(is_there) {
+        Some(record) if !is_trashed(txn.overlay, &name, version.0)? => record,
+        _ => return Err(Rejection::NotFound(format!("version {version} of {key}")).into()),
+    };
+    let mut terms = record.settings.take().unwrap_or_default();
+    let (action, detail) = match required("kind", amend.kind.as_ref()).map_err(not_allowed)? {
+        Update::Retention(new) => {
+            let is_weaker =
+                |old: &v1::RetainUntil| new.until_millis < old.until_millis || new.compliance != old.compliance;
+            let overridden = lasting(txn.overlay, &terms)?.filter(is_weaker);
+            if let Some(old) = overridden.filter(|old| old.compliance || !amend.bypass_governance) {
+                return Err(retained(&key, version.0, old));
+            }
+            terms.retention = Some(*new).filter(|new| new.until_millis > 0);
+            let action = if overridden.is_some() { "bypass-governance" } else { "retain" };
+            (action, format!(" until {}, {}", Date(WallMillis(new.until_millis)), mode(new.compliance)))
+        }
+        Update::LegalHold(is_on) => {
+            terms.legal_hold = Some(*is_on);
+            (if *is_on { "hold" } else { "release" }, String::new())
+        }
+        Update::Tags(tags) => {
+            terms.tags = tags.clone();
+            ("tag", String::new())
+        }
+    };
+    check_fits(&bucket, &terms)?;
+
+    note_expiry(txn.overlay, &terms);
+    record.settings = Some(terms).filter(|terms| *terms != v1::VersionSettings::default());
+    let object = read_object(txn.overlay, &name)?.unwrap_or_default();
+    let current = if object.live.as_ref().is_some_and(|live| live.version == version.0) {
+        Some(record)
+    } else {
+        txn.overlay.put(keys::version(&name, version), frame(&record));
+        object.live.clone()
+    };
+    versions.set_current(txn, &key, &object, current)?;
+    let mut event = Event::of_version(action, &key, version);
+    event.detail.push_str(&detail);
+    txn.record(event);
+    Ok(())
 }

@@ -7,11 +7,11 @@
 
 pub(crate) mod removal;
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::Arc};
 
 use pacsvault_model::{
     catalog::{
-        COMMANDS_VERSION, Error, Outcome, Rejection,
+        COMMANDS_VERSION, Error, Outcome, Rejection, View,
         command::{DrainTarget, JoinNode},
     },
     ids::{ClusterId, LayoutVersion, NodeId, ProfileName, VolumeId},
@@ -20,23 +20,110 @@ use pacsvault_model::{
         plan::{Topology, check_possible},
         survival::covers,
     },
-    wire::{frame, v1},
+    wire::{fixed, frame, open, raw, text, v1},
 };
-use removal::check_without;
-use removal::is_draining;
+use removal::{check_without, is_draining};
 
 use crate::{
     context::{At, Stop},
+    durability::Durability,
     keys,
-    machine::Machine,
     overlay::Overlay,
+    tables::load_rows,
+    versions::Versions,
 };
 
 /// Longest address: a DNS name of 253 bytes, a colon and five digits.
 const ADDRESS_BYTES_MAX: usize = 259;
 
-impl Machine {
-    pub(crate) fn init_cluster(
+/// The current layout, and the state that must change together with it.
+pub(crate) struct Cluster {
+    /// `None` until the cluster is initialized.
+    layout: Option<Arc<Layout>>,
+    next_node: NodeId,
+    durability: Durability,
+}
+
+impl Default for Cluster {
+    fn default() -> Self {
+        Self { layout: None, next_node: NodeId(1), durability: Durability::default() }
+    }
+}
+
+impl Cluster {
+    pub(crate) fn load(view: &dyn View, stored: &v1::Meta) -> Result<Self, Error> {
+        let mut cluster = Self { next_node: NodeId(stored.next_node), ..Self::default() };
+        if stored.cluster.is_empty() {
+            return Ok(cluster);
+        }
+        if stored.format > COMMANDS_VERSION {
+            return Err(Error::Version { version: stored.format });
+        }
+        let mut layout = empty_layout(
+            ClusterId(fixed("cluster", &stored.cluster)?),
+            text("default profile", &stored.default_profile)?,
+            stored.layout_version,
+        );
+        layout.format = stored.format;
+        load_rows(view, keys::nodes(), |bytes| {
+            let node = Node::try_from(open::<v1::Node>("node record", bytes)?)?;
+            layout.nodes.insert(node.id, node);
+            Ok(())
+        })?;
+        load_rows(view, keys::volumes(), |bytes| {
+            let volume = Volume::try_from(open::<v1::Volume>("volume record", bytes)?)?;
+            layout.volumes.insert(volume.id, volume);
+            Ok(())
+        })?;
+        load_rows(view, keys::profiles(), |bytes| {
+            let profile = Profile::try_from(open::<v1::Profile>("profile record", bytes)?)?;
+            cluster.durability.add_profile(&profile);
+            // Versions come in order, so the newest stays.
+            layout.profiles.insert(profile.name.clone(), profile);
+            Ok(())
+        })?;
+        if !layout.profiles.contains_key(&layout.default_profile) {
+            return Err(Error::Inconsistent(format!("default profile {} is missing", layout.default_profile)));
+        }
+        if let Some(volume) = layout.volumes.values().find(|volume| !layout.nodes.contains_key(&volume.node)) {
+            return Err(Error::Inconsistent(format!("volume {} does not belong to any node", volume.id)));
+        }
+        cluster.layout = Some(Arc::new(layout));
+        Ok(cluster)
+    }
+
+    /// Returns a meta record in which only the fields that describe the cluster are set.
+    pub(crate) fn meta(&self) -> v1::Meta {
+        let layout = self.layout.as_deref();
+        v1::Meta {
+            cluster: layout.map(|layout| raw(&layout.cluster.0)).unwrap_or_default(),
+            default_profile: layout.map(|layout| layout.default_profile.to_string()).unwrap_or_default(),
+            layout_version: layout.map_or(0, |layout| layout.version.0),
+            format: layout.map_or(0, |layout| layout.format),
+            next_node: self.next_node.0,
+            ..v1::Meta::default()
+        }
+    }
+
+    pub(crate) fn layout(&self) -> Option<Arc<Layout>> {
+        self.layout.clone()
+    }
+
+    /// Returns the active cluster version, or `None` before the cluster is initialized.
+    pub(crate) fn version(&self) -> Option<u32> {
+        self.layout.as_ref().map(|layout| layout.format)
+    }
+
+    /// Returns the layout, or the rejection for a command that requires an initialized cluster.
+    pub(crate) fn initialized(&self) -> Result<Arc<Layout>, Rejection> {
+        self.layout().ok_or_else(|| Rejection::ClusterState("not initialized".to_owned()))
+    }
+
+    pub(crate) fn durability(&mut self) -> &mut Durability {
+        &mut self.durability
+    }
+
+    pub(crate) fn init(
         &mut self,
         overlay: &mut Overlay<'_>,
         cluster: ClusterId,
@@ -69,7 +156,7 @@ impl Machine {
     }
 
     pub(crate) fn join_node(&mut self, overlay: &mut Overlay<'_>, join: &JoinNode) -> Result<Outcome, Stop> {
-        let layout = self.initialised()?;
+        let layout = self.initialized()?;
         if join.address.is_empty() || join.address.len() > ADDRESS_BYTES_MAX {
             return Err(Rejection::NotAllowed(format!(
                 "node {} must advertise an address in the form host:port",
@@ -101,7 +188,7 @@ impl Machine {
                 pacsvault_model::sometimes!("recovery: known node introduced itself again");
                 node.id
             }
-            None => self.next_node(),
+            None => self.allocate_node_id(),
         };
         let node = Node {
             id,
@@ -129,10 +216,11 @@ impl Machine {
         &mut self,
         overlay: &mut Overlay<'_>,
         at: At<'_>,
+        versions: &mut Versions,
         node: NodeId,
         state: NodeState,
     ) -> Result<Outcome, Stop> {
-        let layout = self.initialised()?;
+        let layout = self.initialized()?;
         let present = layout.nodes.get(&node).ok_or_else(|| Rejection::Unknown(format!("node {node}")))?;
         if present.state == state {
             return Ok(Outcome::Done);
@@ -144,7 +232,7 @@ impl Machine {
             .into());
         }
         if state == NodeState::Removed {
-            self.check_removal(overlay, at, &layout, present)?;
+            removal::check_removal(overlay, at, versions, &layout, present)?;
         }
         let mut changed = Layout::clone(&layout);
         store_node(overlay, &mut changed, Node { state, ..present.clone() });
@@ -159,7 +247,7 @@ impl Machine {
         volume: VolumeId,
         capacity_bytes: u64,
     ) -> Result<Outcome, Stop> {
-        let layout = self.initialised()?;
+        let layout = self.initialized()?;
         let owner = layout.nodes.get(&node).filter(|owner| owner.state != NodeState::Removed);
         let owner = owner.ok_or_else(|| Rejection::Unknown(format!("node {node}")))?;
         if !owner.roles.storage {
@@ -180,7 +268,7 @@ impl Machine {
         volume: VolumeId,
         state: VolumeState,
     ) -> Result<Outcome, Stop> {
-        let layout = self.initialised()?;
+        let layout = self.initialized()?;
         let present = layout.volumes.get(&volume).ok_or_else(|| Rejection::Unknown(format!("volume {volume}")))?;
         if present.state == state {
             return Ok(Outcome::Done);
@@ -200,7 +288,7 @@ impl Machine {
 
     /// It does not count yet: a volume that is away does so once its node says that it is up again.
     pub(crate) fn unfence_volume(&mut self, overlay: &mut Overlay<'_>, volume: VolumeId) -> Result<Outcome, Stop> {
-        let layout = self.initialised()?;
+        let layout = self.initialized()?;
         let present = layout.volumes.get(&volume).ok_or_else(|| Rejection::Unknown(format!("volume {volume}")))?;
         if present.state != VolumeState::Fenced {
             return Ok(Outcome::Done);
@@ -223,7 +311,7 @@ impl Machine {
         profile: &Profile,
         make_default: bool,
     ) -> Result<Outcome, Stop> {
-        let layout = self.initialised()?;
+        let layout = self.initialized()?;
         check_floor(profile)?;
         // Before the first storage node there is nothing to check against; a seal is then held to the floor.
         if layout.volumes.keys().any(|volume| member_volume(&layout, *volume)) {
@@ -249,9 +337,22 @@ impl Machine {
         Ok(Outcome::Done)
     }
 
-    pub(crate) fn store_profile(&mut self, overlay: &mut Overlay<'_>, profile: &Profile) {
+    /// Makes `layout` the current layout, with the next version number.
+    fn publish(&mut self, mut layout: Layout) {
+        layout.version.0 += 1;
+        self.layout = Some(Arc::new(layout));
+        self.durability.layout_changed();
+    }
+
+    fn allocate_node_id(&mut self) -> NodeId {
+        let id = self.next_node;
+        self.next_node.0 += 1;
+        id
+    }
+
+    fn store_profile(&mut self, overlay: &mut Overlay<'_>, profile: &Profile) {
         overlay.put(keys::profile(&profile.name, profile.version), frame(&v1::Profile::from(profile)));
-        self.profiles.insert((profile.name.clone(), profile.version), profile.clone());
+        self.durability.add_profile(profile);
     }
 
     pub(crate) fn set_drain(
@@ -260,7 +361,7 @@ impl Machine {
         target: DrainTarget,
         draining: bool,
     ) -> Result<Outcome, Stop> {
-        let layout = self.initialised()?;
+        let layout = self.initialized()?;
         let present = is_draining(&layout, target)?;
         if present == draining {
             return Ok(Outcome::Done);
@@ -291,7 +392,7 @@ impl Machine {
     /// Raises the version in force. Every member's word is looked at first, so that a version which this binary does not
     /// know is refused as long as any member says so too; after that, going on would be a guess.
     pub(crate) fn activate(&mut self, overlay: &mut Overlay<'_>, version: u32) -> Result<Outcome, Stop> {
-        let layout = self.initialised()?;
+        let layout = self.initialized()?;
         if version == layout.format {
             return Ok(Outcome::Done);
         }
@@ -378,14 +479,14 @@ fn member_volume(layout: &Layout, volume: VolumeId) -> bool {
     layout.node_of(volume).is_some_and(|node| node.state != NodeState::Removed)
 }
 
-pub(crate) fn store_node(overlay: &mut Overlay<'_>, layout: &mut Layout, node: Node) {
+fn store_node(overlay: &mut Overlay<'_>, layout: &mut Layout, node: Node) {
     if layout.nodes.get(&node.id) != Some(&node) {
         overlay.put(keys::node(node.id), frame(&v1::Node::from(&node)));
         layout.nodes.insert(node.id, node);
     }
 }
 
-pub(crate) fn store_volume(overlay: &mut Overlay<'_>, layout: &mut Layout, volume: Volume) {
+fn store_volume(overlay: &mut Overlay<'_>, layout: &mut Layout, volume: Volume) {
     if layout.volumes.get(&volume.id) != Some(&volume) {
         overlay.put(keys::volume(volume.id), frame(&v1::Volume::from(&volume)));
         layout.volumes.insert(volume.id, volume);
@@ -401,7 +502,7 @@ fn store_capacity(overlay: &mut Overlay<'_>, layout: &mut Layout, node: NodeId, 
 }
 
 /// A layout without nodes, volumes and profiles.
-pub(crate) fn empty_layout(cluster: ClusterId, default_profile: ProfileName, version: u64) -> Layout {
+fn empty_layout(cluster: ClusterId, default_profile: ProfileName, version: u64) -> Layout {
     Layout {
         cluster,
         version: LayoutVersion(version),

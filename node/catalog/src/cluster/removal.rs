@@ -20,47 +20,45 @@ use crate::{
     context::{At, Stop},
     derived::sums::read_sums,
     keys,
-    machine::Machine,
     overlay::Overlay,
+    versions::Versions,
 };
 
 /// Rows read at once.
 const ROWS: usize = 1_024;
 
-impl Machine {
-    /// Refuses to remove a node that something still depends on.
-    pub(crate) fn check_removal(
-        &mut self,
-        overlay: &mut Overlay<'_>,
-        at: At<'_>,
-        layout: &Layout,
-        node: &Node,
-    ) -> Result<(), Stop> {
-        // Earlier commands of this entry count.
-        self.derived.settle(overlay, at.index)?;
-        let mut stripes = 0;
-        for volume in layout.volumes.values().filter(|volume| volume.node == node.id) {
-            let staged = self.staged.values().flat_map(|staged| &staged.record.commit.stripes);
-            stripes += staged.filter(|stripe| stripe.placement.contains(&volume.id)).count() as u64;
-            stripes += held_on(overlay, volume.id)?.stripes;
-        }
-        if stripes > 0 {
-            return Err(Rejection::NotAllowed(format!(
-                "node {} still holds {stripes} shards; drain it, or wait until they are rebuilt on other nodes",
-                node.id
-            ))
-            .into());
-        }
-        let used = profiles_in_use(overlay, layout)?;
-        let used = layout.profiles.values().filter(|profile| used.contains(&profile.name));
-        check_without(layout, used, |volume| volume.node == node.id)?;
-        let mut others = layout.nodes.values().filter(|other| other.id != node.id && other.roles.voter);
-        if node.roles.voter && others.all(|other| other.state == NodeState::Removed) {
-            return Err(Rejection::NotAllowed(format!("cannot remove node {}: it is the last voter", node.id)).into());
-        }
-        pacsvault_model::sometimes!("recovery: emptied node removed");
-        Ok(())
+/// Refuses to remove a node that something still depends on.
+pub(crate) fn check_removal(
+    overlay: &mut Overlay<'_>,
+    at: At<'_>,
+    versions: &mut Versions,
+    layout: &Layout,
+    node: &Node,
+) -> Result<(), Stop> {
+    // Earlier commands of this entry count.
+    versions.derived.settle(overlay, at.index)?;
+    let mut stripes = 0;
+    for volume in layout.volumes.values().filter(|volume| volume.node == node.id) {
+        let staged = versions.staging.all().values().flat_map(|staged| &staged.record.commit.stripes);
+        stripes += staged.filter(|stripe| stripe.placement.contains(&volume.id)).count() as u64;
+        stripes += held_on(overlay, volume.id)?.stripes;
     }
+    if stripes > 0 {
+        return Err(Rejection::NotAllowed(format!(
+            "node {} still holds {stripes} shards; drain it, or wait until they are rebuilt on other nodes",
+            node.id
+        ))
+        .into());
+    }
+    let used = profiles_in_use(overlay, layout)?;
+    let used = layout.profiles.values().filter(|profile| used.contains(&profile.name));
+    check_without(layout, used, |volume| volume.node == node.id)?;
+    let mut others = layout.nodes.values().filter(|other| other.id != node.id && other.roles.voter);
+    if node.roles.voter && others.all(|other| other.state == NodeState::Removed) {
+        return Err(Rejection::NotAllowed(format!("cannot remove node {}: it is the last voter", node.id)).into());
+    }
+    pacsvault_model::sometimes!("recovery: emptied node removed");
+    Ok(())
 }
 
 pub(crate) fn is_draining(layout: &Layout, target: DrainTarget) -> Result<bool, Rejection> {

@@ -8,10 +8,9 @@ use pacsvault_model::{
 
 use crate::{
     audit::Event,
-    context::{At, Stop},
-    machine::Machine,
-    overlay::Overlay,
+    context::Stop,
     tables::{Table, extent, read, within},
+    txn::Txn,
 };
 
 const HOUR_MILLIS: u64 = 3_600_000;
@@ -43,49 +42,37 @@ pub(crate) fn running(view: &dyn View, extent: &Extent) -> Result<v1::BurstRecor
     if burst.stopped { Err(Rejection::Stopped(extent.tenant.to_string()).into()) } else { Ok(burst) }
 }
 
-impl Machine {
-    /// Of the hour before, the part counts that is within the last sixty minutes. What two people have approved is no burst.
-    pub(crate) fn count_deletions(
-        &mut self,
-        overlay: &mut Overlay<'_>,
-        at: At<'_>,
-        extent: &Extent,
-        count: u64,
-    ) -> Result<(), Stop> {
-        let (mut burst, hour) = (running(overlay, extent)?, at.time.0 / HOUR_MILLIS);
-        let settings = self.governed.policy.settings(extent.tenant.as_str());
-        let limit = settings.max_deletions_per_hour;
-        if limit == 0 || (at.asked_by.is_some() && settings.require_approval) {
-            return Ok(());
-        }
-        if hour != burst.hour {
-            let before = if hour == burst.hour + 1 { burst.count } else { 0 };
-            burst = v1::BurstRecord { hour, before, ..v1::BurstRecord::default() };
-        }
-        burst.count += count;
-        burst.stopped =
-            burst.count + (burst.before * (HOUR_MILLIS - at.time.0 % HOUR_MILLIS)).div_ceil(HOUR_MILLIS) >= limit;
-        overlay.put(Table::Burst.of(extent), frame(&burst));
-        if burst.stopped {
-            self.append(
-                overlay,
-                at,
-                Event::new(
-                    "suspend-deletions",
-                    Some(extent.clone()),
-                    format!("limit of {limit} deletions per hour reached"),
-                ),
-            );
-        }
-        Ok(())
+/// Of the hour before, the part counts that is within the last sixty minutes. What two people have approved is no burst.
+pub(crate) fn count_deletions(txn: &mut Txn<'_, '_>, extent: &Extent, count: u64) -> Result<(), Stop> {
+    let (mut burst, hour) = (running(txn.overlay, extent)?, txn.at.time.0 / HOUR_MILLIS);
+    let settings = txn.policy.settings(extent.tenant.as_str());
+    let limit = settings.max_deletions_per_hour;
+    if limit == 0 || (txn.at.asked_by.is_some() && settings.require_approval) {
+        return Ok(());
     }
+    if hour != burst.hour {
+        let before = if hour == burst.hour + 1 { burst.count } else { 0 };
+        burst = v1::BurstRecord { hour, before, ..v1::BurstRecord::default() };
+    }
+    burst.count += count;
+    burst.stopped =
+        burst.count + (burst.before * (HOUR_MILLIS - txn.at.time.0 % HOUR_MILLIS)).div_ceil(HOUR_MILLIS) >= limit;
+    txn.overlay.put(Table::Burst.of(extent), frame(&burst));
+    if burst.stopped {
+        txn.record(Event::new(
+            "suspend-deletions",
+            Some(extent.clone()),
+            format!("limit of {limit} deletions per hour reached"),
+        ));
+    }
+    Ok(())
+}
 
-    pub(crate) fn resume(&mut self, overlay: &mut Overlay<'_>, at: At<'_>, tenant: &Tenant) -> Result<(), Error> {
-        // Else a burst could be kept from ever being noticed.
-        for extent in stopped_within(overlay, Table::Burst.of(&Extent::all(tenant)))? {
-            overlay.delete(Table::Burst.of(&extent));
-            self.append(overlay, at, Event::new("resume-deletions", Some(extent), ""));
-        }
-        Ok(())
+pub(crate) fn resume(txn: &mut Txn<'_, '_>, tenant: &Tenant) -> Result<(), Error> {
+    // Else a burst could be kept from ever being noticed.
+    for extent in stopped_within(txn.overlay, Table::Burst.of(&Extent::all(tenant)))? {
+        txn.overlay.delete(Table::Burst.of(&extent));
+        txn.record(Event::new("resume-deletions", Some(extent), ""));
     }
+    Ok(())
 }

@@ -44,10 +44,10 @@ enum Pass {
 pub(crate) struct Tables {
     all: Vec<Box<dyn Derived>>,
     /// One of them is not to be trusted: they must be made again.
-    pub(crate) stale: bool,
+    stale: bool,
     /// What is left of that, once it has begun.
     passes: VecDeque<(Pass, keys::Range)>,
-    pub(crate) remade: u64,
+    remade: u64,
 }
 
 impl Default for Tables {
@@ -69,6 +69,16 @@ impl Tables {
             tables.stale |= mark != Some(right);
         }
         Ok(tables)
+    }
+
+    /// Returns whether the tables must be rebuilt before they are read.
+    pub(crate) fn is_stale(&self) -> bool {
+        self.stale
+    }
+
+    /// Returns how often the tables were rebuilt because they contradicted a change.
+    pub(crate) fn rebuilds(&self) -> u64 {
+        self.remade
     }
 
     /// See [`Derived::changed`].

@@ -33,13 +33,13 @@ use pacsvault_model::{
 
 use crate::{
     context::{At, Stop},
-    durability::survived_by_both,
+    durability::{Durability, survived_by_both},
     keys,
-    machine::Machine,
     objects::{Placements, live::Record},
     overlay::Overlay,
     repair::stripe_state,
-    versions::note_missing,
+    txn::Txn,
+    versions::{Versions, note_missing},
 };
 
 /// Most shards in one report of damage: 1 000 × 21 bytes of log, and at most as many records rewritten.
@@ -53,106 +53,96 @@ fn no_stripe(instance: WriteId, stripe: StripeIndex) -> Rejection {
     Rejection::NotFound(format!("stripe {stripe} of write {instance}"))
 }
 
-impl Machine {
-    pub(crate) fn relocate(
-        &mut self,
-        overlay: &mut Overlay<'_>,
-        at: At<'_>,
-        relocate: &Relocate,
-    ) -> Result<Outcome, Stop> {
-        let layout = self.initialised()?;
-        let (instance, stripe) = (relocate.instance, relocate.stripe);
-        check_in_time(relocate, at)?;
-        let absent = || no_stripe(instance, stripe);
-        let record = Record::live(overlay, instance)?.ok_or_else(absent)?;
-        let mut sealed = record.read(overlay)?;
-        let index = usize::try_from(stripe.0).map_err(|error| Invalid::new("stripe", error))?;
-        let before = sealed.commit.stripes.get(index).ok_or_else(absent)?.clone();
-        if before.placement != relocate.expected || before.persisted != relocate.persisted {
-            pacsvault_model::sometimes!("recovery: relocate refused: the stripe has changed");
-            return Err(Rejection::Changed(format!("stripe {stripe} of write {instance}")).into());
-        }
-        let after = relocated(&layout, &before, relocate)?;
-        let weakened = check_no_weaker(&layout, &sealed.commit, relocate, &before, &after)?;
-        forget_quarantined(overlay, instance, stripe)?;
-        if after == before {
-            return Ok(Outcome::Done);
-        }
-        let known = sealed.moved.remove(&stripe).map(|moved| moved.former).unwrap_or_default();
-        let former = former(known, &before, &after, &relocate.moves);
-        sealed.moved.insert(stripe, Moved { index: at.index, former });
-        sealed.commit.stripes[index] = after;
-        match weakened {
-            // It says no more than holds of this stripe from now on. The measure was the newest version of the profile; what
-            // the record was sealed under may be stronger, and then it is degraded from now on.
-            Some(left) => {
-                sealed.durability = survived_by_both(&sealed.durability, &left);
-                sealed.degraded = !covers(&sealed.durability, &sealed.durability_target);
-            }
-            None => self.raise(&layout, &mut sealed),
-        }
-        self.store_relocated(overlay, record, &sealed, stripe)?;
-        Ok(Outcome::Done)
+pub(crate) fn relocate(
+    txn: &mut Txn<'_, '_>,
+    versions: &mut Versions,
+    durability: &mut Durability,
+    relocate: &Relocate,
+) -> Result<Outcome, Stop> {
+    let layout = txn.layout;
+    let (instance, stripe) = (relocate.instance, relocate.stripe);
+    check_in_time(relocate, txn.at)?;
+    let absent = || no_stripe(instance, stripe);
+    let record = Record::live(txn.overlay, instance)?.ok_or_else(absent)?;
+    let mut sealed = record.read(txn.overlay)?;
+    let index = usize::try_from(stripe.0).map_err(|error| Invalid::new("stripe", error))?;
+    let before = sealed.commit.stripes.get(index).ok_or_else(absent)?.clone();
+    if before.placement != relocate.expected || before.persisted != relocate.persisted {
+        pacsvault_model::sometimes!("recovery: relocate refused: the stripe has changed");
+        return Err(Rejection::Changed(format!("stripe {stripe} of write {instance}")).into());
     }
+    let after = relocated(layout, &before, relocate)?;
+    let weakened = check_no_weaker(layout, &sealed.commit, relocate, &before, &after)?;
+    forget_quarantined(txn.overlay, instance, stripe)?;
+    if after == before {
+        return Ok(Outcome::Done);
+    }
+    let known = sealed.moved.remove(&stripe).map(|moved| moved.former).unwrap_or_default();
+    let former = former(known, &before, &after, &relocate.moves);
+    sealed.moved.insert(stripe, Moved { index: txn.at.index, former });
+    sealed.commit.stripes[index] = after;
+    match weakened {
+        // It says no more than holds of this stripe from now on. The measure was the newest version of the profile; what
+        // the record was sealed under may be stronger, and then it is degraded from now on.
+        Some(left) => {
+            sealed.durability = survived_by_both(&sealed.durability, &left);
+            sealed.degraded = !covers(&sealed.durability, &sealed.durability_target);
+        }
+        None => durability.raise(layout, &mut sealed),
+    }
+    versions.store_relocated(txn.overlay, record, &sealed, stripe)?;
+    Ok(Outcome::Done)
+}
 
-    pub(crate) fn report_damage(
-        &mut self,
-        overlay: &mut Overlay<'_>,
-        volume: VolumeId,
-        shards: &[ShardId],
-    ) -> Result<Outcome, Stop> {
-        let layout = self.initialised()?;
-        if !layout.volumes.contains_key(&volume) {
-            return Err(Rejection::Unknown(format!("volume {volume}")).into());
-        }
-        if shards.len() > DAMAGED_MAX {
-            let why =
-                format!("the report lists {} corrupt shards, which exceeds the limit of {DAMAGED_MAX}", shards.len());
-            return Err(Rejection::Malformed(why).into());
-        }
-        let mut by_instance: BTreeMap<WriteId, BTreeSet<(StripeIndex, ShardIndex)>> = BTreeMap::new();
-        for shard in shards {
-            by_instance.entry(shard.instance).or_default().insert((shard.stripe, shard.shard));
-        }
-        for (instance, damaged) in by_instance {
-            if let Some(record) = Record::live(overlay, instance)? {
-                clear_bits(overlay, instance, record, volume, &damaged)?;
-            }
-        }
-        Ok(Outcome::Done)
+pub(crate) fn report_damage(txn: &mut Txn<'_, '_>, volume: VolumeId, shards: &[ShardId]) -> Result<Outcome, Stop> {
+    let layout = txn.layout;
+    if !layout.volumes.contains_key(&volume) {
+        return Err(Rejection::Unknown(format!("volume {volume}")).into());
     }
+    if shards.len() > DAMAGED_MAX {
+        let why = format!("the report lists {} corrupt shards, which exceeds the limit of {DAMAGED_MAX}", shards.len());
+        return Err(Rejection::Malformed(why).into());
+    }
+    let mut by_instance: BTreeMap<WriteId, BTreeSet<(StripeIndex, ShardIndex)>> = BTreeMap::new();
+    for shard in shards {
+        by_instance.entry(shard.instance).or_default().insert((shard.stripe, shard.shard));
+    }
+    for (instance, damaged) in by_instance {
+        if let Some(record) = Record::live(txn.overlay, instance)? {
+            clear_bits(txn.overlay, instance, record, volume, &damaged)?;
+        }
+    }
+    Ok(Outcome::Done)
+}
 
-    pub(crate) fn quarantine(
-        &mut self,
-        overlay: &mut Overlay<'_>,
-        at: At<'_>,
-        instance: WriteId,
-        stripe: StripeIndex,
-        reason: &str,
-    ) -> Result<Outcome, Stop> {
-        let layout = self.initialised()?;
-        if stripe_state(overlay, instance, stripe)?.is_none() {
-            return Err(no_stripe(instance, stripe).into());
-        }
-        pacsvault_model::sometimes!("recovery: stripe quarantined");
-        let cut = reason.floor_char_boundary(REASON_BYTES_MAX);
-        let row = v1::QuarantineRecord {
-            reason: reason[..cut].to_owned(),
-            since_millis: at.time.0,
-            layout_version: layout.version.0,
-        };
-        overlay.put(keys::quarantined(instance, stripe), frame(&row));
-        Ok(Outcome::Done)
+pub(crate) fn quarantine(
+    txn: &mut Txn<'_, '_>,
+    instance: WriteId,
+    stripe: StripeIndex,
+    reason: &str,
+) -> Result<Outcome, Stop> {
+    let layout = txn.layout;
+    if stripe_state(txn.overlay, instance, stripe)?.is_none() {
+        return Err(no_stripe(instance, stripe).into());
     }
+    pacsvault_model::sometimes!("recovery: stripe quarantined");
+    let cut = reason.floor_char_boundary(REASON_BYTES_MAX);
+    let row = v1::QuarantineRecord {
+        reason: reason[..cut].to_owned(),
+        since_millis: txn.at.time.0,
+        layout_version: layout.version.0,
+    };
+    txn.overlay.put(keys::quarantined(instance, stripe), frame(&row));
+    Ok(Outcome::Done)
+}
 
-    pub(crate) fn retry_quarantined(&mut self, overlay: &mut Overlay<'_>) -> Result<Outcome, Stop> {
-        let (from, to) = keys::all_quarantined();
-        for (key, _) in overlay.scan(&from, &to, RETRIED_MAX)? {
-            pacsvault_model::sometimes!("recovery: stripe quarantined is tried again");
-            overlay.delete(key);
-        }
-        Ok(Outcome::Done)
+pub(crate) fn retry_quarantined(overlay: &mut Overlay<'_>) -> Result<Outcome, Stop> {
+    let (from, to) = keys::all_quarantined();
+    for (key, _) in overlay.scan(&from, &to, RETRIED_MAX)? {
+        pacsvault_model::sometimes!("recovery: stripe quarantined is tried again");
+        overlay.delete(key);
     }
+    Ok(Outcome::Done)
 }
 
 /// The stripe with its shards on their new holders, if each of them may hold its shard.
@@ -304,11 +294,7 @@ pub(crate) fn volumes(placements: &mut Placements<'_>, stripe: &v1::Stripe) -> R
 }
 
 /// Forgets that a stripe was quarantined.
-pub(crate) fn forget_quarantined(
-    overlay: &mut Overlay<'_>,
-    instance: WriteId,
-    stripe: StripeIndex,
-) -> Result<(), Error> {
+fn forget_quarantined(overlay: &mut Overlay<'_>, instance: WriteId, stripe: StripeIndex) -> Result<(), Error> {
     let key = keys::quarantined(instance, stripe);
     if overlay.get(&key)?.is_some() {
         overlay.delete(key);

@@ -11,87 +11,106 @@ pub(crate) mod staging;
 
 use pacsvault_model::{
     catalog::{CommitRecord, CommittedVersion, Error, Replace, View},
-    ids::{ObjectKey, PlacementId, StripeIndex, VersionNumber, WriteId},
+    ids::{LogIndex, ObjectKey, PlacementId, StripeIndex, VersionNumber, WriteId},
     wire::{Invalid, Placed, failures_messages, fixed, frame, moved_message, open, raw, required, stored_message, v1},
 };
+use placements::PlacementIds;
+use staging::Staging;
 
 use crate::{
     context::At,
-    keys,
-    machine::Machine,
-    object_lock,
+    derived::Tables,
+    history, keys, object_lock,
     objects::{live::Record, shared::set_apart},
     overlay::Overlay,
     tiering,
+    txn::Txn,
 };
 
-impl Machine {
-    pub(crate) fn store_sealed(
+/// The writer of version records, with the in-memory state that follows them.
+#[derive(Default)]
+pub(crate) struct Versions {
+    placements: PlacementIds,
+    pub derived: Tables,
+    pub staging: Staging,
+}
+
+impl Versions {
+    pub(crate) fn load(view: &dyn View, stored: &v1::Meta) -> Result<Self, Error> {
+        Ok(Self {
+            placements: PlacementIds::starting_at(PlacementId(stored.next_placement)),
+            derived: Tables::load(view, LogIndex(stored.applied))?,
+            staging: Staging::load(view)?,
+        })
+    }
+
+    /// Returns the ID that the next new placement will get.
+    pub(crate) fn next_placement(&self) -> PlacementId {
+        self.placements.next()
+    }
+
+    pub(crate) fn store_version(
         &mut self,
-        overlay: &mut Overlay<'_>,
-        at: At<'_>,
+        txn: &mut Txn<'_, '_>,
         name: &[u8],
         object: v1::ObjectRecord,
         sealed: &CommittedVersion,
     ) -> Result<(), Error> {
         let seal = &sealed.commit;
-        let placements = self.store_stripes(overlay, seal, sealed.version, name)?;
-        object_lock::note_expiry(overlay, &sealed.settings);
+        let placements = self.store_stripes(txn.overlay, seal, sealed.version, name)?;
+        object_lock::note_expiry(txn.overlay, &sealed.settings);
         if let Some(live) = &object.live {
-            overlay.put(keys::version(name, VersionNumber(live.version)), frame(live));
+            txn.overlay.put(keys::version(name, VersionNumber(live.version)), frame(live));
         }
         let mut live = stored_message(sealed, &Placed::ById(&placements));
-        set_apart(overlay, &seal.key, &mut live)?;
+        set_apart(txn.overlay, &seal.key, &mut live)?;
         self.derived.changed(None, Some(&live))?;
         // A staged seal counts from its own time: it may have been acknowledged then. Nothing has changed its key since.
-        self.note_change(overlay, (name, sealed.time), &object, Some(&live))?;
+        history::note_change(txn, name, sealed.time, &object, Some(&live))?;
         let row = v1::ObjectRecord { newest: sealed.version.0, live: Some(live) };
-        self.store_object(overlay, at, &seal.key, &object, &row)
+        self.store_object(txn, &seal.key, &object, &row)
     }
 
     /// Versions of `key` were deleted or restored: `current` is the one that counts now, which may be the same.
     pub(crate) fn set_current(
         &mut self,
-        overlay: &mut Overlay<'_>,
-        at: At<'_>,
+        txn: &mut Txn<'_, '_>,
         key: &ObjectKey,
         before: &v1::ObjectRecord,
         current: Option<v1::StoredVersion>,
     ) -> Result<(), Error> {
-        self.note_change(overlay, (&keys::object_name(key), at.time), before, current.as_ref())?;
-        self.store_object(overlay, at, key, before, &v1::ObjectRecord { newest: before.newest, live: current })
+        history::note_change(txn, &keys::object_name(key), txn.at.time, before, current.as_ref())?;
+        self.store_object(txn, key, before, &v1::ObjectRecord { newest: before.newest, live: current })
     }
 
     /// Writes the row of an object, and counts it in the sums of its study or bucket and in derived tables.
-    pub(crate) fn store_object(
+    fn store_object(
         &mut self,
-        overlay: &mut Overlay<'_>,
-        at: At<'_>,
+        txn: &mut Txn<'_, '_>,
         key: &ObjectKey,
         before: &v1::ObjectRecord,
         after: &v1::ObjectRecord,
     ) -> Result<(), Error> {
-        overlay.put(keys::object(&keys::object_name(key)), frame(after));
-        self.count_object(overlay, at, key, before.live.as_ref(), after.live.as_ref())
+        txn.overlay.put(keys::object(&keys::object_name(key)), frame(after));
+        self.count_object(txn, key, before.live.as_ref(), after.live.as_ref())
     }
 
-    /// The counting of [`Machine::store_object`].
+    /// The counting of [`Self::store_object`].
     pub(crate) fn count_object(
         &mut self,
-        overlay: &mut Overlay<'_>,
-        at: At<'_>,
+        txn: &mut Txn<'_, '_>,
         key: &ObjectKey,
         before: Option<&v1::StoredVersion>,
         after: Option<&v1::StoredVersion>,
     ) -> Result<(), Error> {
         self.derived.newest(before, after)?;
-        tiering::note_changed(overlay, &pacsvault_model::ids::Extent::of(key), at.time)?;
+        tiering::note_changed(txn.overlay, &pacsvault_model::ids::Extent::of(key), txn.at.time)?;
         let size = |record: Option<&v1::StoredVersion>| record?.commit.as_ref().map(|seal| seal.size_bytes);
-        change_collection(overlay, self.has_history().then_some(at), key, size(before), size(after))
+        change_collection(txn.overlay, txn.has_history().then_some(txn.at), key, size(before), size(after))
     }
 
     /// Indexes of a record about to be stored; answers the placement of each stripe.
-    pub(crate) fn store_stripes(
+    fn store_stripes(
         &mut self,
         overlay: &mut Overlay<'_>,
         seal: &CommitRecord,
@@ -100,7 +119,7 @@ impl Machine {
     ) -> Result<Vec<PlacementId>, Error> {
         let mut placements: Vec<PlacementId> = Vec::with_capacity(seal.stripes.len());
         for (stripe, index) in seal.stripes.iter().zip(0_u32..) {
-            let id = self.intern(overlay, &stripe.placement)?;
+            let id = self.placements.intern(overlay, &stripe.placement)?;
             placements.push(id);
             overlay.put(keys::placement_stripe(id, seal.write_id, StripeIndex(index)), Vec::new());
             if stripe.persisted.count_ones() as usize != seal.code.total() {
@@ -116,22 +135,21 @@ impl Machine {
     /// Marks a version as deleted, and lets repair forget it. The only authority to delete the shards of a version.
     pub(crate) fn bury(
         &mut self,
-        overlay: &mut Overlay<'_>,
-        at: At<'_>,
+        txn: &mut Txn<'_, '_>,
         name: &[u8],
         mut record: v1::StoredVersion,
     ) -> Result<(), Error> {
         let seal: &v1::Commit = required("commit of a version record", record.commit.as_ref())?;
         let instance = fixed("write_id", &seal.write_id).map(WriteId)?;
-        self.release(overlay, &record)?;
-        record.deleted = Some(at.deletion());
-        overlay.put(keys::version(name, VersionNumber(record.version)), frame(&record));
-        overlay.put(keys::tombstone(at.index, instance), Vec::new());
+        self.release(txn.overlay, &record)?;
+        record.deleted = Some(txn.at.deletion());
+        txn.overlay.put(keys::version(name, VersionNumber(record.version)), frame(&record));
+        txn.overlay.put(keys::tombstone(txn.at.index, instance), Vec::new());
         Ok(())
     }
 
     /// Takes the stripes of a record that dies out of indexes and derived tables.
-    pub(crate) fn release(&mut self, overlay: &mut Overlay<'_>, record: &v1::StoredVersion) -> Result<(), Error> {
+    fn release(&mut self, overlay: &mut Overlay<'_>, record: &v1::StoredVersion) -> Result<(), Error> {
         let seal = required("commit", record.commit.as_ref())?;
         let instance = fixed("write_id", &seal.write_id).map(WriteId)?;
         let total = required("code", seal.code.as_ref()).map(|code| code.data + code.parity)?;
@@ -151,26 +169,25 @@ impl Machine {
 
     pub(crate) fn store_replacement(
         &mut self,
-        overlay: &mut Overlay<'_>,
-        at: At<'_>,
+        txn: &mut Txn<'_, '_>,
         replace: &Replace,
         sealed: &CommittedVersion,
     ) -> Result<(), Error> {
         let gone = || Error::Inconsistent(format!("the record of write {} is missing", replace.replaces));
-        let mut record = Record::live(overlay, replace.replaces)?.ok_or_else(gone)?;
-        self.release(overlay, &record.message)?;
-        let placements = self.store_stripes(overlay, &sealed.commit, sealed.version, &record.name)?;
+        let mut record = Record::live(txn.overlay, replace.replaces)?.ok_or_else(gone)?;
+        self.release(txn.overlay, &record.message)?;
+        let placements = self.store_stripes(txn.overlay, &sealed.commit, sealed.version, &record.name)?;
         let mut new = stored_message(sealed, &Placed::ById(&placements));
-        set_apart(overlay, &sealed.commit.key, &mut new)?;
+        set_apart(txn.overlay, &sealed.commit.key, &mut new)?;
         self.derived.changed(None, Some(&new))?;
         if record.is_newest() {
             self.derived.newest(Some(&record.message), Some(&new))?;
         }
         let mut old = std::mem::replace(&mut record.message, new);
-        old.deleted = Some(at.deletion());
-        overlay.put(keys::replaced(replace.replaces), frame(&old));
-        overlay.put(keys::tombstone(at.index, replace.replaces), Vec::new());
-        record.store(overlay);
+        old.deleted = Some(txn.at.deletion());
+        txn.overlay.put(keys::replaced(replace.replaces), frame(&old));
+        txn.overlay.put(keys::tombstone(txn.at.index, replace.replaces), Vec::new());
+        record.store(txn.overlay);
         Ok(())
     }
 
@@ -185,7 +202,7 @@ impl Machine {
         let gone = || Error::Inconsistent(format!("stripe {stripe} of write {} is missing", seal.write_id));
         let index = usize::try_from(stripe.0).map_err(|error| Invalid::new("stripe", error))?;
         let after = seal.stripes.get(index).ok_or_else(gone)?;
-        let new = self.intern(overlay, &after.placement)?;
+        let new = self.placements.intern(overlay, &after.placement)?;
         let before = record.message.clone();
         let stored = record.stripe(stripe).ok_or_else(gone)?;
         let old = PlacementId(stored.placement);

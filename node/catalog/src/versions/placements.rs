@@ -1,17 +1,69 @@
 //! Assigns a short ID to each ordered list of volumes. IDs increase and are never reused.
 
+use std::collections::BTreeMap;
+
 use pacsvault_model::{
     catalog::{Error, View},
     ids::{PlacementId, VolumeId},
-    wire::{open, v1},
+    wire::{frame, open, v1, volume_bytes},
 };
 
-use crate::keys;
+use crate::{keys, overlay::Overlay};
 
 /// Interned placements kept in memory: a 100-node cluster draws from a few thousand; 4 096 × 32 × 16 bytes ≤ 2 MiB.
-pub(crate) const PLACEMENTS_CACHED: usize = 4_096;
+const PLACEMENTS_CACHED: usize = 4_096;
 
-pub(crate) fn find_placement(view: &dyn View, volumes: &[VolumeId]) -> Result<Option<PlacementId>, Error> {
+/// The allocator of placement IDs, with a cache of recently used placements.
+pub(crate) struct PlacementIds {
+    next: PlacementId,
+    cache: BTreeMap<Vec<VolumeId>, PlacementId>,
+}
+
+impl Default for PlacementIds {
+    fn default() -> Self {
+        Self::starting_at(PlacementId(1))
+    }
+}
+
+impl PlacementIds {
+    pub(crate) fn starting_at(next: PlacementId) -> Self {
+        Self { next, cache: BTreeMap::new() }
+    }
+
+    pub(crate) fn next(&self) -> PlacementId {
+        self.next
+    }
+
+    /// Returns the ID of an ordered list of volumes, and allocates one if the list is new.
+    pub(crate) fn intern(&mut self, overlay: &mut Overlay<'_>, volumes: &[VolumeId]) -> Result<PlacementId, Error> {
+        if let Some(id) = self.cache.get(volumes) {
+            return Ok(*id);
+        }
+        let id = match find_placement(overlay, volumes)? {
+            Some(id) => id,
+            None => self.create_placement(overlay, volumes),
+        };
+        if self.cache.len() >= PLACEMENTS_CACHED {
+            self.cache.clear();
+        }
+        self.cache.insert(volumes.to_vec(), id);
+        Ok(id)
+    }
+
+    fn create_placement(&mut self, overlay: &mut Overlay<'_>, volumes: &[VolumeId]) -> PlacementId {
+        let id = self.next;
+        self.next.0 += 1;
+        let record = frame(&v1::PlacementRecord { id: id.0, volumes: volume_bytes(volumes) });
+        overlay.put(keys::placement(id), record.clone());
+        overlay.put(keys::placement_of(volumes), record);
+        for volume in volumes {
+            overlay.put(keys::volume_placement(*volume, id), Vec::new());
+        }
+        id
+    }
+}
+
+fn find_placement(view: &dyn View, volumes: &[VolumeId]) -> Result<Option<PlacementId>, Error> {
     let Some(bytes) = view.get(&keys::placement_of(volumes))? else { return Ok(None) };
     let record: v1::PlacementRecord = open("placement record", &bytes)?;
     Ok(Some(PlacementId(record.id)))

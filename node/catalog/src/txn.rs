@@ -1,0 +1,63 @@
+//! The context in which a feature applies one command.
+//!
+//! A [`Txn`] carries only what every feature needs. A function that changes the in-memory state of another feature takes
+//! that state as a separate parameter, so its signature shows the dependency.
+//!
+//! **Invariants.** There is no rollback. A command must make all checks that can reject it before its first change.
+
+use pacsvault_model::{
+    cluster_version::{BUCKETS_VERSION, GOVERNANCE_VERSION, HISTORY_VERSION},
+    layout::Layout,
+    policy::{Policy, Settings},
+};
+
+use crate::{
+    audit::{AuditLog, Event},
+    context::At,
+    overlay::Overlay,
+};
+
+/// The pending changes, the origin and the configuration of one command in an initialized cluster.
+pub(crate) struct Txn<'t, 'o> {
+    pub overlay: &'t mut Overlay<'o>,
+    pub at: At<'t>,
+    /// The layout at the start of the command.
+    pub layout: &'t Layout,
+    /// The access policy at the start of the command.
+    pub policy: &'t Policy,
+    pub audit: &'t mut AuditLog,
+}
+
+impl<'t, 'o> Txn<'t, 'o> {
+    /// Returns a transaction with the same pending changes for a different origin or privilege.
+    pub fn with<'a>(&'a mut self, at: At<'a>) -> Txn<'a, 'o> {
+        Txn { overlay: self.overlay, at, layout: self.layout, policy: self.policy, audit: self.audit }
+    }
+
+    /// Appends `event` to the audit log, attributed to the origin of this command.
+    pub fn record(&mut self, event: Event<'_>) {
+        if self.is_governed() {
+            self.audit.append(self.overlay, self.at, event);
+        }
+    }
+
+    /// Returns the settings of `tenant`, with the defaults of the active cluster version.
+    pub fn settings(&self, tenant: &str) -> Settings<'t> {
+        self.policy.settings_in(self.layout.format, tenant)
+    }
+
+    /// Returns whether [`GOVERNANCE_VERSION`] is active.
+    pub fn is_governed(&self) -> bool {
+        self.layout.format >= GOVERNANCE_VERSION
+    }
+
+    /// Returns whether [`HISTORY_VERSION`] is active.
+    pub fn has_history(&self) -> bool {
+        self.layout.format >= HISTORY_VERSION
+    }
+
+    /// Returns whether [`BUCKETS_VERSION`] is active.
+    pub fn has_buckets(&self) -> bool {
+        self.layout.format >= BUCKETS_VERSION
+    }
+}
