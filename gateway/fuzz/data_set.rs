@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use libfuzzer_sys::fuzz_target;
 use pacsvault_dicom::{Encoding, json, parser::strict, part10::FileMeta};
-use pacsvault_gateway::index::Watcher;
+use pacsvault_gateway::series_index::Watcher;
 
 const SYNTAXES: [&str; 5] = [
     "1.2.840.10008.1.2",

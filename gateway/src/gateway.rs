@@ -1,4 +1,5 @@
-//! What all doors of the gateway share: the vault, the configuration, and what people should hear of.
+//! The process state that all endpoints share: the cluster client, the configuration, the series index and the
+//! shutdown signal.
 
 use std::{
     collections::HashSet,
@@ -19,7 +20,7 @@ use tokio::sync::watch;
 
 use crate::{
     config::{Config, Peer},
-    index::{Index, QUIET},
+    series_index::{Index, QUIET},
 };
 
 /// Studies remembered whose patients were compared.
@@ -72,6 +73,16 @@ impl Gateway {
         let asked = self.client.call(v1::CheckAccessRequest { write_tenant: tenant.to_string(), require_role: false });
         let answer = tokio::time::timeout(ASKED_WITHIN, asked).await;
         answer.ok().and_then(Result::err).filter(RequestError::is_denial).map_or(Ok(()), Err)
+    }
+
+    /// Returns the corrected attributes of a study, which are empty if it has no correction. `for_image` selects
+    /// those that apply to one instance.
+    ///
+    /// # Errors
+    /// Fails if no node responds.
+    pub async fn correction(&self, tenant: &Tenant, study: &Uid) -> Result<Vec<Attribute>, RequestError> {
+        let found = self.client.correction(tenant, study).await?;
+        Ok(found.map(|found| found.attributes().to_vec()).unwrap_or_default())
     }
 
     /// Counts an image, and tells when it contradicts what was there.

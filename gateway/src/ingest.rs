@@ -24,7 +24,7 @@ use tokio::{
 use crate::{
     config::Peer,
     gateway::{Gateway, value},
-    index::Watcher,
+    series_index::Watcher,
 };
 
 /// The header is looked for when so much is there, then at four times as much: most have some kilobytes, and pixel data follow.
@@ -107,59 +107,55 @@ pub struct Sender<'a> {
     pub study: Option<Uid>,
 }
 
-impl Gateway {
-    /// Stores a file that comes as a stream.
-    ///
-    /// # Errors
-    /// [`Refusal`]: nothing was stored; only a [`RequestError`] of class `Unknown` leaves that open, and sending again is safe.
-    pub async fn ingest(
-        &self,
-        file: impl Stream<Item = io::Result<Bytes>> + Send + 'static,
-        sender: Sender<'_>,
-    ) -> Result<Ingested, Refusal> {
-        let mut file = file.boxed().fuse();
-        let mut start = BytesMut::new();
-        let mut header = match header_within(&mut file, &mut start, LONG_HEADER_BYTES).await? {
-            Some(header) => header,
-            None => {
-                timeout(LONG_HEADER_WITHIN, long_header(&mut file, &mut start)).await.map_err(io::Error::from)??
-            }
-        };
-        if sender.study.is_some_and(|study| study != header.study) {
-            return Err(Refusal::OtherStudy(Box::new(header)));
-        }
-        let missing = missing_prefix(&start, value(&header.attributes, tags::SOP_CLASS_UID), header.instance.as_str());
-        if !missing.is_empty() {
-            start = [&missing[..], &start].concat().as_slice().into();
-        }
-        let mut put = PutHeader::new(header.key(&sender.peer.tenant), "application/dicom");
-        put.attributes.clone_from(&header.attributes);
-        put.profile.clone_from(&sender.peer.profile);
-        let watcher = locate_data_set(&start).map(|(syntax, data_at)| Watcher::new(&syntax, data_at));
-        let watcher = Arc::new(Mutex::new(watcher));
-        let seen = watcher.clone();
-        let start = start.freeze();
-        let content = stream::once(async { Ok(start) }).chain(file).then(move |piece| {
-            let seen = seen.clone();
-            async move {
-                if let (Ok(piece), Some(watcher)) = (&piece, seen.lock().await.as_mut()) {
-                    watcher.pass(piece);
-                }
-                piece
-            }
-        });
-        let acked = self.client.put(put, &Source::stream(content), &|_| {}).await;
-        let acked = acked.map_err(|fault| Refusal::Vault(Box::new(header.clone()), fault))?;
-        let series = (sender.peer.tenant.clone(), header.study.clone(), header.series.clone());
-        let (attempt, size_bytes) = (acked.receipt.write_id.to_string(), acked.receipt.size_bytes);
-        let watcher = watcher.lock().await.take();
-        if watcher.as_ref().is_some_and(|watcher| watcher.is_cut_off(size_bytes)) {
-            header.notes.push("the file is truncated within its pixel data".to_owned());
-        }
-        if let Some(entry) = watcher.and_then(|watcher| watcher.end(&header.instance, attempt, size_bytes)) {
-            self.index.add(series, entry);
-        }
-        self.note_stored(sender.peer, &header, &acked);
-        Ok(Ingested { header, acked })
+/// Stores a file that comes as a stream.
+///
+/// # Errors
+/// [`Refusal`]: nothing was stored; only a [`RequestError`] of class `Unknown` leaves that open, and sending again is safe.
+pub async fn ingest(
+    gateway: &Gateway,
+    file: impl Stream<Item = io::Result<Bytes>> + Send + 'static,
+    sender: Sender<'_>,
+) -> Result<Ingested, Refusal> {
+    let mut file = file.boxed().fuse();
+    let mut start = BytesMut::new();
+    let mut header = match header_within(&mut file, &mut start, LONG_HEADER_BYTES).await? {
+        Some(header) => header,
+        None => timeout(LONG_HEADER_WITHIN, long_header(&mut file, &mut start)).await.map_err(io::Error::from)??,
+    };
+    if sender.study.is_some_and(|study| study != header.study) {
+        return Err(Refusal::OtherStudy(Box::new(header)));
     }
+    let missing = missing_prefix(&start, value(&header.attributes, tags::SOP_CLASS_UID), header.instance.as_str());
+    if !missing.is_empty() {
+        start = [&missing[..], &start].concat().as_slice().into();
+    }
+    let mut put = PutHeader::new(header.key(&sender.peer.tenant), "application/dicom");
+    put.attributes.clone_from(&header.attributes);
+    put.profile.clone_from(&sender.peer.profile);
+    let watcher = locate_data_set(&start).map(|(syntax, data_at)| Watcher::new(&syntax, data_at));
+    let watcher = Arc::new(Mutex::new(watcher));
+    let seen = watcher.clone();
+    let start = start.freeze();
+    let content = stream::once(async { Ok(start) }).chain(file).then(move |piece| {
+        let seen = seen.clone();
+        async move {
+            if let (Ok(piece), Some(watcher)) = (&piece, seen.lock().await.as_mut()) {
+                watcher.pass(piece);
+            }
+            piece
+        }
+    });
+    let acked = gateway.client.put(put, &Source::stream(content), &|_| {}).await;
+    let acked = acked.map_err(|fault| Refusal::Vault(Box::new(header.clone()), fault))?;
+    let series = (sender.peer.tenant.clone(), header.study.clone(), header.series.clone());
+    let (attempt, size_bytes) = (acked.receipt.write_id.to_string(), acked.receipt.size_bytes);
+    let watcher = watcher.lock().await.take();
+    if watcher.as_ref().is_some_and(|watcher| watcher.is_cut_off(size_bytes)) {
+        header.notes.push("the file is truncated within its pixel data".to_owned());
+    }
+    if let Some(entry) = watcher.and_then(|watcher| watcher.end(&header.instance, attempt, size_bytes)) {
+        gateway.index.add(series, entry);
+    }
+    gateway.note_stored(sender.peer, &header, &acked);
+    Ok(Ingested { header, acked })
 }

@@ -17,12 +17,12 @@
 pub mod config;
 pub mod conformance;
 pub mod convert;
-pub mod correct;
+pub mod correction;
 pub mod dicomweb;
 pub mod dimse;
 pub mod gateway;
-pub mod index;
 pub mod ingest;
 pub mod monitoring;
 pub mod net;
 pub mod s3;
+pub mod series_index;

@@ -38,9 +38,9 @@ use super::{
 };
 use crate::{
     convert::{self, Look},
-    correct::{self, corrected},
+    correction::{self, corrected},
     gateway::value,
-    index::{Entry, attempt_of},
+    series_index::{Entry, attempt_of},
 };
 
 const DICOM: &str = "application/dicom";
@@ -314,7 +314,7 @@ pub async fn metadata(
             let address = format!("{}/bulkdata", location(&base, &sealed));
             let correction = for_image(sealed.attributes(), &correction);
             let metadata =
-                if correction.is_empty() { None } else { correct::metadata(entry.metadata.get(), &correction) };
+                if correction.is_empty() { None } else { correction::metadata(entry.metadata.get(), &correction) };
             text += &metadata.as_deref().unwrap_or(entry.metadata.get()).replace(BULK, &address);
         }
     }

@@ -21,7 +21,7 @@ use super::{
 };
 use crate::{
     gateway::value,
-    ingest::{Ingested, Refusal, Sender},
+    ingest::{Ingested, Refusal, Sender, ingest},
 };
 
 /// What became of the parts.
@@ -133,13 +133,13 @@ pub async fn store(
         while let Some(part) =
             parts.next_field().await.map_err(|error| bad(format!("cannot read the request body: {error}")))?
         {
-            let ingested = shared.gateway.ingest(part.map_err(io::Error::other), sender()).await;
+            let ingested = ingest(&shared.gateway, part.map_err(io::Error::other), sender()).await;
             outcome.note(ingested, &base)?;
         }
     } else if !is_described
         && ["application/dicom", "application/octet-stream"].iter().any(|known| kind.starts_with(known))
     {
-        outcome.note(shared.gateway.ingest(bytes, sender()).await, &base)?;
+        outcome.note(ingest(&shared.gateway, bytes, sender()).await, &base)?;
     } else {
         let text = "unsupported Content-Type; use multipart/related; type=\"application/dicom\", or application/dicom \
                     for one file";

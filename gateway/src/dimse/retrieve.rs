@@ -39,7 +39,7 @@ use super::{
 use crate::{
     config::Peer,
     convert,
-    correct::corrected,
+    correction::corrected,
     gateway::{Gateway, question, value},
     net::tls,
 };

@@ -18,7 +18,7 @@ use super::{
 use crate::{
     config::Peer,
     gateway::Gateway,
-    ingest::{Refusal, Sender},
+    ingest::{Refusal, Sender, ingest},
 };
 
 /// Handles the C-STORE requests of one association.
@@ -56,7 +56,7 @@ impl StoreService {
         let file = stream::once(async { Ok(meta) }).chain(data.stream());
         let sender = Sender { peer: &self.peer, study: None };
         let began = std::time::Instant::now();
-        let stored = self.gateway.ingest(file, sender).await;
+        let stored = ingest(&self.gateway, file, sender).await;
         metrics::histogram!("pacsvault_gateway_store_duration_seconds").record(began.elapsed());
         let answer = match stored {
             Ok(ingested) if ingested.header.instance.as_str() != instance => {

@@ -1,4 +1,5 @@
-//! Images as they go out when their study was corrected: what describes the patient and the study is written anew, all else stays.
+//! Applies the correction of a study to the instances that the gateway sends. Only the patient and study attributes
+//! are rewritten; all other content is unchanged.
 
 use std::io;
 
@@ -6,14 +7,8 @@ use bytes::{Bytes, BytesMut};
 use flate2::{Compression, read::DeflateDecoder, write::DeflateEncoder};
 use futures::{StreamExt, stream, stream::BoxStream};
 use pacsvault_dicom::{json, parser::strict, part10::locate_data_set, searched, transfer_syntax};
-use pacsvault_model::{
-    catalog::command::Attribute,
-    ids::{Tenant, Uid},
-};
-use pacsvault_ports::peer::RequestError;
+use pacsvault_model::catalog::command::Attribute;
 use serde_json::{Map, Value as Json};
-
-use crate::gateway::Gateway;
 
 /// The header is looked for when so much is there, then at four times as much.
 const FIRST_LOOK_BYTES: usize = 64 << 10;
@@ -21,17 +16,6 @@ const FIRST_LOOK_BYTES: usize = 64 << 10;
 const HEADER_BYTES_MAX: usize = 64 << 20;
 /// A deflated image is written anew as a whole, if it is shorter than this.
 const PLAIN_BYTES_MAX: u64 = 1 << 30;
-
-impl Gateway {
-    /// What was corrected of a study; nothing of most. `for_image` says what of it counts for an image.
-    ///
-    /// # Errors
-    /// Nobody answers.
-    pub async fn correction(&self, tenant: &Tenant, study: &Uid) -> Result<Vec<Attribute>, RequestError> {
-        let found = self.client.correction(tenant, study).await?;
-        Ok(found.map(|found| found.attributes().to_vec()).unwrap_or_default())
-    }
-}
 
 /// `file` with a correction in it.
 ///

@@ -1,10 +1,13 @@
-//! What viewers ask of a series before its pixels: metadata of all instances and places of all frames, kept beside the images.
+//! The series index, which stores the metadata of all instances of a series and the offsets of their frames, so
+//! that viewers can get both without reading the instances.
 //!
-//! The index of a series is a document of its study, `series-UID.index`: a gzip file with one [`Entry`] per line. It is made when images come
-//! in, from the bytes that pass. What is missing in it is read from the images' headers when somebody asks, and added.
+//! The index of a series is a document of its study called `series-UID.index`: a gzip file with one [`Entry`] per
+//! line. Entries are built from the bytes of an instance while it is being stored. A missing entry is built from
+//! the header of the instance when it is first requested, and then added.
 //!
-//! **Invariants.** An entry counts only for the very content that it was made of: it names the attempt that wrote it. So an index may lack
-//! something or be gone, and never tells anything wrong. Memory for what is still to be written has a bound.
+//! **Invariants.** An entry contains the write ID of the content that it was built from, and applies only to that
+//! content. An index can therefore be incomplete or missing, but it never returns wrong data. The memory for
+//! entries that have not been written yet is bounded.
 
 use std::{
     collections::{BTreeMap, HashMap},
