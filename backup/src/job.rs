@@ -62,6 +62,6 @@ impl Job {
             }),
             retired: false,
         };
-        client.submit_report(report).await
+        client.reports().submit(report).await
     }
 }

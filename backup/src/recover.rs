@@ -340,7 +340,7 @@ impl Whole {
                 None => old.to_layout(),
             };
             let Some(profile) = profile else { continue };
-            match self.client.set_profile(profile, is_default).await {
+            match self.client.admin().set_profile(profile, is_default).await {
                 Err(fault) if fault.code == ErrorCode::TargetUnachievable => {
                     left_out.push(format!("{}: {fault}", old.name))
                 }

@@ -69,7 +69,7 @@ impl Repository {
     ) -> Result<Saved, Error> {
         let (began, vault) = (Timestamp::now(), Vault::new(client.clone(), runtime.clone(), watch.clone()));
         let layout = runtime.block_on(client.coordinator().recent_layout())?;
-        let mut tenants = runtime.block_on(client.tenants())?;
+        let mut tenants = runtime.block_on(client.governance().tenants())?;
         if let Some(only) = &options.only {
             tenants.retain(|tenant| tenant == only);
             if tenants.is_empty() {

@@ -63,7 +63,7 @@ impl Context {
         let Some(time) = when.as_of else { return Ok(client) };
         let past = client.as_of(time).await?;
         // If this request is denied, the command's own request reports the error.
-        if let Ok(overview) = client.overview().await
+        if let Ok(overview) = client.governance().overview().await
             && wall_now().0.saturating_sub(time.0) / 1_000 > overview.trash_retention_s
         {
             let window = output::span_text(overview.trash_retention_s);

@@ -5,7 +5,7 @@
 //! accepted them. Unless stated otherwise, changes require an operator certificate and the `operator` role for the
 //! cluster.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use pacsvault_model::{
     catalog::{Command, Outcome, command::DrainTarget},
@@ -17,9 +17,10 @@ use pacsvault_model::{
     layout::{NodeState, Profile, VolumeState},
 };
 use pacsvault_ports::peer::{Call, Class, ErrorCode, FindOutdated, GetHealth, PeerExt, RequestError, Target, rejected};
+use pacsvault_view::ClusterView;
 use tokio::time::timeout;
 
-use crate::Client;
+use crate::{connection::Connection, status};
 
 /// The timeout for one node, which may have to forward the query to a leader in a distant site.
 const ANSWER_WITHIN: Duration = Duration::from_secs(3);
@@ -28,7 +29,21 @@ const OVERTAKEN_AFTER: Duration = Duration::from_millis(500);
 /// The total time allowed for a query, across all nodes.
 pub const QUERY_TIMEOUT: Duration = Duration::from_secs(12);
 
-impl Client {
+/// Monitors and administers a cluster. Returned by [`Client::admin`](crate::Client::admin).
+pub struct ClusterAdmin {
+    connection: Arc<Connection>,
+}
+
+impl ClusterAdmin {
+    pub(crate) fn new(connection: Arc<Connection>) -> Self {
+        Self { connection }
+    }
+
+    /// Queries all nodes and combines their responses. Unreachable nodes and other failures are reported in the result.
+    pub async fn status(&self) -> ClusterView {
+        status::gather(&self.connection).await
+    }
+
     /// Returns the leader's view of data redundancy and repair progress.
     ///
     /// # Errors
@@ -61,7 +76,7 @@ impl Client {
         self.question(FindOutdated { newest: 0, after: Vec::new() }).await.map(|page| page.in_use)
     }
 
-    /// Starts moving all shards off a node or volume. Use [`Client::drain_plan`] to follow the progress.
+    /// Starts moving all shards off a node or volume. Use [`ClusterAdmin::drain_plan`] to follow the progress.
     ///
     /// # Errors
     /// Returns `PV-TARGET-UNACHIEVABLE` if a durability target could not be met without the node or volume.
@@ -120,7 +135,7 @@ impl Client {
     /// # Errors
     /// Fails if the profile does not exist or no leader can be reached.
     pub async fn set_study_profile(&self, study: Uid, profile: Option<ProfileName>) -> Result<(), RequestError> {
-        let tenant = self.config().tenant.clone();
+        let tenant = self.connection.config.tenant.clone();
         self.change(Command::SetStudyProfile { tenant, study, profile }).await
     }
 
@@ -133,12 +148,12 @@ impl Client {
     }
 
     /// Starts an unthrottled scrub of one volume or, if `volume` is `None`, of all volumes of `node`. Returns as soon
-    /// as the scrub has started. [`Client::status`] reports the progress.
+    /// as the scrub has started. [`ClusterAdmin::status`] reports the progress.
     ///
     /// # Errors
     /// Fails if the node is unreachable or does not have the volume.
     pub async fn start_scrub(&self, node: &Target, volume: Option<VolumeId>) -> Result<(), RequestError> {
-        self.call_node(node, volume, ANSWER_WITHIN).await.map(|_| ())
+        self.connection.call_node(node, volume, ANSWER_WITHIN).await.map(|_| ())
     }
 
     /// Waits up to `wait` until `node` can be stopped safely, and acquires the disruption lease for it.
@@ -154,13 +169,13 @@ impl Client {
         wait: Duration,
         on_wait: impl FnMut(&str),
     ) -> Result<(), RequestError> {
-        let members = self.coordinator().hosts().await;
-        pacsvault_transport::may_stop(self.peer().as_ref(), &members, node, wait, on_wait).await
+        let members = self.connection.coordinator.hosts().await;
+        pacsvault_transport::may_stop(self.connection.peer.as_ref(), &members, node, wait, on_wait).await
     }
 
     /// Proposes one command and converts a rejection into an error.
     async fn change(&self, command: Command) -> Result<(), RequestError> {
-        match self.coordinator().propose(vec![command]).await?.into_iter().next() {
+        match self.connection.coordinator.propose(vec![command]).await?.into_iter().next() {
             Some(Outcome::Done) => Ok(()),
             Some(Outcome::Rejected(why)) => Err(rejected(&why)),
             other => Err(RequestError::new(
@@ -175,9 +190,9 @@ impl Client {
     async fn question<C: Call>(&self, call: C) -> Result<C::Reply, RequestError> {
         let ask = |host: Target| {
             let call = call.clone();
-            async move { self.peer().ask(&host, call, ANSWER_WITHIN).await }
+            async move { self.connection.peer.ask(&host, call, ANSWER_WITHIN).await }
         };
-        let asked = timeout(QUERY_TIMEOUT, self.connection().anywhere(OVERTAKEN_AFTER, ANSWER_WITHIN, ask)).await;
+        let asked = timeout(QUERY_TIMEOUT, self.connection.anywhere(OVERTAKEN_AFTER, ANSWER_WITHIN, ask)).await;
         asked.unwrap_or_else(|_| {
             let text = "no node responded before the timeout; check the cluster with `pacsvault status`";
             Err(RequestError::new(Class::Retry, ErrorCode::Unavailable, text))

@@ -4,6 +4,7 @@
 //! lines and never trusts a root reported by the cluster. A log that was rewritten and signed again can be detected
 //! only by comparing it with an earlier checkpoint.
 
+use pacsvault_coordinator::Coordinator;
 use pacsvault_model::{
     audit::{Omitted, Record, Tree, leaf_hash},
     wire::v1,
@@ -11,7 +12,7 @@ use pacsvault_model::{
 use pacsvault_ports::peer::{Class, ErrorCode, RequestError};
 use pacsvault_security::checkpoint::Checkpoint;
 
-use crate::Client;
+use crate::connection::call;
 
 /// Creates a `PV-AUDIT-VERIFICATION-FAILED` error with the given message.
 pub fn verification_error(why: impl ToString) -> RequestError {
@@ -27,7 +28,16 @@ pub fn parse_record(line: &str) -> Result<Record, RequestError> {
         .map_err(|error| verification_error(format!("a line is not a valid audit record: {error}")))
 }
 
-impl Client {
+/// Reads the audit log of a cluster. Returned by [`Client::audit_log`](crate::Client::audit_log).
+pub struct AuditLog {
+    coordinator: Coordinator,
+}
+
+impl AuditLog {
+    pub(crate) fn new(coordinator: Coordinator) -> Self {
+        Self { coordinator }
+    }
+
     /// Reads one page of the audit log, and advances `request` to the next page of the same Merkle tree.
     ///
     /// The last page has `next == size`. If no node has the keyring, the page omits reasons and patient identifiers
@@ -35,13 +45,13 @@ impl Client {
     ///
     /// # Errors
     /// Fails if the caller lacks the `auditor` or `backup` role, or if no leader can be reached.
-    pub async fn audit_page(
+    pub async fn read_page(
         &self,
         request: &mut v1::ReadAuditLogRequest,
     ) -> Result<v1::ReadAuditLogResponse, RequestError> {
-        let page = match self.call(request.clone()).await {
+        let page = match call(&self.coordinator, request.clone()).await {
             Err(fault) if fault.code == ErrorCode::KeysUnavailable => {
-                self.call(v1::ReadAuditLogRequest { include_phi: false, ..request.clone() }).await?
+                call(&self.coordinator, v1::ReadAuditLogRequest { include_phi: false, ..request.clone() }).await?
             }
             page => page?,
         };

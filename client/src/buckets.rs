@@ -1,5 +1,6 @@
 //! S3 buckets: configuration, listings, multipart uploads and access key secrets.
 
+use pacsvault_coordinator::Coordinator;
 use pacsvault_model::{
     catalog::{
         Command, CommittedVersion, Outcome,
@@ -10,7 +11,7 @@ use pacsvault_model::{
 };
 use pacsvault_ports::peer::{Class, ErrorCode, RequestError, accepted};
 
-use crate::Client;
+use crate::connection::call;
 
 /// One version in a bucket listing.
 #[derive(Debug, Clone)]
@@ -32,16 +33,25 @@ pub struct ObjectPage {
     pub next_page_token: bytes::Bytes,
 }
 
-impl Client {
+/// Manages S3 buckets and lists their objects. Returned by [`Client::buckets`](crate::Client::buckets).
+pub struct Buckets {
+    coordinator: Coordinator,
+}
+
+impl Buckets {
+    pub(crate) fn new(coordinator: Coordinator) -> Self {
+        Self { coordinator }
+    }
+
     /// Lists the buckets of `tenant` in which the caller has a role. Their settings have names but no values.
     ///
     /// # Errors
     /// Fails if the caller has no role or no leader can be reached.
-    pub async fn buckets(&self, tenant: &Tenant) -> Result<Vec<v1::BucketRecord>, RequestError> {
+    pub async fn list(&self, tenant: &Tenant) -> Result<Vec<v1::BucketRecord>, RequestError> {
         let mut asked = v1::ListBucketsRequest { tenant: tenant.to_string(), linearizable: true, ..Default::default() };
         let mut all = Vec::new();
         loop {
-            let page = self.call(asked.clone()).await?;
+            let page = call(&self.coordinator, asked.clone()).await?;
             all.extend(page.buckets);
             asked.after = page.next;
             if asked.after.is_empty() {
@@ -54,17 +64,17 @@ impl Client {
     ///
     /// # Errors
     /// Fails if the caller has no role in the bucket or no leader can be reached.
-    pub async fn bucket(&self, scope: &Extent) -> Result<Option<v1::BucketRecord>, RequestError> {
+    pub async fn get(&self, scope: &Extent) -> Result<Option<v1::BucketRecord>, RequestError> {
         self.find_bucket(scope, v1::ListBucketsRequest { linearizable: true, ..Default::default() }).await
     }
 
     /// Checks that the caller can write to a bucket and returns its configuration, or `None` if it does not exist.
     ///
-    /// Unlike [`Client::bucket`], this avoids a round trip to the leader, so the result can be slightly out of date.
+    /// Unlike [`Buckets::get`], this avoids a round trip to the leader, so the result can be slightly out of date.
     ///
     /// # Errors
     /// Returns `PV-PERMISSION-DENIED` if the caller lacks the `writer` role in the bucket.
-    pub async fn bucket_for_write(&self, scope: &Extent) -> Result<Option<v1::BucketRecord>, RequestError> {
+    pub async fn get_for_write(&self, scope: &Extent) -> Result<Option<v1::BucketRecord>, RequestError> {
         self.find_bucket(scope, v1::ListBucketsRequest { require_write_access: true, ..Default::default() }).await
     }
 
@@ -74,16 +84,19 @@ impl Client {
         how: v1::ListBucketsRequest,
     ) -> Result<Option<v1::BucketRecord>, RequestError> {
         let Some(bucket) = extent.bucket().map(ToString::to_string) else { return Ok(None) };
-        Ok(self.call(v1::ListBucketsRequest { tenant: extent.tenant.to_string(), bucket, ..how }).await?.buckets.pop())
+        Ok(call(&self.coordinator, v1::ListBucketsRequest { tenant: extent.tenant.to_string(), bucket, ..how })
+            .await?
+            .buckets
+            .pop())
     }
 
     /// Modifies a bucket, a version in it, or a multipart upload.
     ///
     /// # Errors
     /// Fails if the caller lacks the required role or the catalog rejects the change.
-    pub async fn change_bucket(&self, scope: &Extent, kind: Kind) -> Result<Outcome, RequestError> {
+    pub async fn update(&self, scope: &Extent, kind: Kind) -> Result<Outcome, RequestError> {
         let command = Command::Bucket(Box::new(Change { extent: scope.clone(), kind }));
-        let mut outcomes = self.coordinator().propose(vec![command]).await?;
+        let mut outcomes = self.coordinator.propose(vec![command]).await?;
         accepted(&outcomes)?;
         Ok(outcomes.pop().unwrap_or(Outcome::Done))
     }
@@ -93,12 +106,12 @@ impl Client {
     /// # Errors
     /// Returns `PV-NOT-FOUND` if the bucket does not exist.
     pub async fn list_objects(&self, request: v1::ListObjectsRequest) -> Result<ObjectPage, RequestError> {
-        let v1::ListObjectsResponse { versions, prefixes, next_page_token } = self.call(request).await?;
+        let v1::ListObjectsResponse { versions, prefixes, next_page_token } = call(&self.coordinator, request).await?;
         let current: Vec<bool> = versions.iter().map(|version| version.is_current).collect();
         let records = versions.into_iter().map(|version| parse("stored", version.stored)).collect::<Result<_, _>>();
         let records =
             records.map_err(|invalid| RequestError::new(Class::Bug, ErrorCode::Internal, invalid.to_string()))?;
-        let opened = self.coordinator().open_all(records).await?;
+        let opened = self.coordinator.open_all(records).await?;
         let versions =
             opened.into_iter().zip(current).map(|(sealed, is_current)| ListedVersion { stored: sealed, is_current });
         Ok(ObjectPage { versions: versions.collect(), prefixes, next_page_token })
@@ -109,9 +122,11 @@ impl Client {
     /// # Errors
     /// If a node is needed, fails unless the caller is an operator and a node with the keyring can be reached.
     pub async fn encrypt_secret(&self, id: &str, secret: &str) -> Result<String, RequestError> {
-        if let Ok(keyring) = self.coordinator().keyring() {
+        if let Ok(keyring) = self.coordinator.keyring() {
             return Ok(keyring.seal_secret(id, secret));
         }
-        Ok(self.call(v1::EncryptSecretRequest { id: id.to_owned(), secret: secret.to_owned() }).await?.encrypted_secret)
+        Ok(call(&self.coordinator, v1::EncryptSecretRequest { id: id.to_owned(), secret: secret.to_owned() })
+            .await?
+            .encrypted_secret)
     }
 }

@@ -9,34 +9,39 @@ use std::{
     time::Duration,
 };
 
-use futures::{StreamExt, TryStreamExt, stream};
-use pacsvault_coordinator::{Coordinator, Options, ReceiptSigner, ShardCheck};
+use pacsvault_coordinator::{Coordinator, GetQuery, Options, PutHeader, ReceiptSigner};
 use pacsvault_keys::{Keys, holder::follow_keys};
 use pacsvault_model::{
     catalog::{CommittedVersion, Rejection},
     cluster_version::HISTORY_VERSION,
     ids::{LogIndex, ObjectKey, Tenant, Uid, VersionNumber, WallMillis},
     layout::Layout,
-    limits::LIST_ROWS_MAX,
-    receipt::Receipt,
 };
 use pacsvault_ports::{
     env::{SharedEnv, timeout},
-    peer::{
-        Call, Class, ErrorCode, Find, FoundPage, Freshness, List, ListPage, Lookup, Peer, PeerExt, Request,
-        RequestError, Scope, Target, answer_to, rejected,
-    },
+    peer::{Call, Class, Find, FoundPage, Freshness, ListPage, RequestError, Scope, Target, rejected},
 };
 use pacsvault_runtime::TokioEnv;
 use pacsvault_security::{Credentials, Role};
 use pacsvault_transport::{CertificateSigner, TonicPeer};
 
 use crate::{
+    admin::ClusterAdmin,
+    audit::AuditLog,
+    buckets::Buckets,
     config::Config,
-    connection::{Connection, seeds},
+    connection::{self, Connection, NodeResponse, seeds},
     content::{Content, Direct},
+    correction::Corrections,
+    governance::Governance,
+    objects::{ObjectReader, ObjectWriter},
+    read::ContentStream,
+    report::Reports,
+    source::Source,
     trust::{self, Trust},
+    verify::Verification,
     via_node::ViaNode,
+    write::{ProgressCallback, PutOutput},
 };
 
 /// An error from [`Client::connect`]. Correct the configuration or the files that it names; retrying does not help.
@@ -63,19 +68,8 @@ pub enum Error {
     Source(String),
 }
 
-/// The number of concurrent lookups when listing the versions of an object.
-const LOOKUPS_AT_ONCE: usize = 16;
 /// How long a linearizable search waits for the leader before it falls back to a local read.
 const LEADER_WITHIN: Duration = Duration::from_secs(3);
-
-/// The response of one specific node.
-#[derive(Debug)]
-pub struct NodeResponse<T> {
-    /// The response message.
-    pub response: T,
-    /// The address of the node that relayed the request, if the target was not directly reachable.
-    pub relayed_by: Option<String>,
-}
 
 /// Determines where content is encrypted and erasure coded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -89,17 +83,17 @@ pub enum Mode {
 
 /// A handle to a pacsvault cluster. Clones are cheap and share the same connections.
 ///
+/// The client reads, writes and searches objects. Methods such as [`Client::admin`] return the other APIs.
+///
 /// See the [crate documentation](crate) for an example, error handling and cancellation safety.
 #[derive(Clone)]
 pub struct Client {
     connection: Arc<Connection>,
     mode: Mode,
-    pub(crate) content: Arc<dyn Content>,
-    /// The path for operations that produce a receipt. It differs from `content` only for a backup client, which reads
-    /// shards but cannot sign.
-    pub(crate) signing: Arc<dyn Content>,
-    /// The catalog time at which this client reads, or `None` for the present.
-    as_of: Option<WallMillis>,
+    content: Arc<dyn Content>,
+    reader: ObjectReader,
+    writer: ObjectWriter,
+    apis: Arc<Apis>,
 }
 
 impl Client {
@@ -153,7 +147,10 @@ impl Client {
             Mode::ViaNode => Arc::new(ViaNode(connection.clone())),
         };
         let content = if reads_shards { Arc::new(Direct(coordinator)) } else { signing.clone() };
-        Ok(Self { connection, mode, content, signing, as_of: None })
+        let reader = ObjectReader::new(content.clone(), None);
+        let writer = ObjectWriter::new(signing, connection.env.clone());
+        let apis = Arc::new(Apis::new(&connection, &reader, &writer));
+        Ok(Self { connection, mode, content, reader, writer, apis })
     }
 
     /// Returns a client whose lookups, listings, searches and reads show the cluster as it was at `time`. These
@@ -166,12 +163,44 @@ impl Client {
         if present < HISTORY_VERSION {
             return Err(rejected(&Rejection::UpgradePending { needed: HISTORY_VERSION, present }));
         }
-        Ok(Self { as_of: Some(time), ..self.clone() })
+        let reader = ObjectReader::new(self.content.clone(), Some(time));
+        let apis = Arc::new(Apis::new(&self.connection, &reader, &self.writer));
+        Ok(Self { reader, apis, ..self.clone() })
     }
 
-    /// Returns `freshness`, unless this client was created by [`Client::as_of`].
-    pub(crate) fn fresh(&self, freshness: Freshness) -> Freshness {
-        self.as_of.map_or(freshness, Freshness::AsOf)
+    /// Returns the API for cluster status, drains, profiles and maintenance.
+    pub fn admin(&self) -> &ClusterAdmin {
+        &self.apis.admin
+    }
+
+    /// Returns the API for reading the audit log.
+    pub fn audit_log(&self) -> &AuditLog {
+        &self.apis.audit_log
+    }
+
+    /// Returns the API for S3 buckets.
+    pub fn buckets(&self) -> &Buckets {
+        &self.apis.buckets
+    }
+
+    /// Returns the API for corrections and patient merges.
+    pub fn corrections(&self) -> &Corrections {
+        &self.apis.corrections
+    }
+
+    /// Returns the API for the policy, retention and approvals.
+    pub fn governance(&self) -> &Governance {
+        &self.apis.governance
+    }
+
+    /// Returns the API for job reports.
+    pub fn reports(&self) -> &Reports {
+        &self.apis.reports
+    }
+
+    /// Returns the API for verifying stored versions and issuing receipts.
+    pub fn verification(&self) -> &Verification {
+        &self.apis.verification
     }
 
     /// Returns whether this client or a node coordinates writes.
@@ -205,10 +234,6 @@ impl Client {
         &self.connection.coordinator
     }
 
-    pub(crate) fn connection(&self) -> &Connection {
-        &self.connection
-    }
-
     /// Returns the configured endpoints.
     pub fn seeds(&self) -> Vec<Target> {
         seeds(self.config())
@@ -225,18 +250,19 @@ impl Client {
         call: C,
         within: Duration,
     ) -> Result<NodeResponse<C::Reply>, RequestError> {
-        let fault = match self.peer().ask(target, call.clone(), within).await {
-            Ok(reply) => return Ok(NodeResponse { response: reply, relayed_by: None }),
-            Err(fault) => fault,
-        };
-        let through = self.coordinator().answered_last().filter(|through| through.address != target.address);
-        let (Some(node), Some(through), ErrorCode::NodeUnreachable) = (target.name.clone(), through, fault.code) else {
-            return Err(fault);
-        };
-        let request = Request::For { node, request: Box::new(call.request()) };
-        let only_reads = request.only_reads();
-        let reply = self.peer().call(&through, request, within).await?;
-        Ok(NodeResponse { response: answer_to::<C>(reply, only_reads)?, relayed_by: Some(through.address) })
+        self.connection.call_node(target, call, within).await
+    }
+
+    /// Calls an RPC of the `Governance` or `Buckets` service. The type of the request selects the RPC.
+    ///
+    /// # Errors
+    /// Returns the RPC's error, or a retryable error if no node responds. The `v1` messages document the requests,
+    /// and the gRPC API reference lists the required roles.
+    pub async fn call<Q, A>(&self, request: Q) -> Result<A, RequestError>
+    where
+        Box<Q>: Call<Reply = Box<A>>,
+    {
+        connection::call(self.coordinator(), request).await
     }
 
     /// Returns the metadata of one version or, if `version` is `None`, of the current version.
@@ -252,15 +278,7 @@ impl Client {
         key: &ObjectKey,
         version: Option<VersionNumber>,
     ) -> Result<CommittedVersion, RequestError> {
-        let any = Freshness::AtLeast(LogIndex(0));
-        let sought = self.lookup_with_freshness(key, version, any).await;
-        match (sought, version) {
-            (Err(fault), Some(version)) if fault.class == Class::NotFound => {
-                let newest = self.lookup_with_freshness(key, None, any).await;
-                Err(newest.map_or(fault, |newest| missing_version(key, version, newest.version)))
-            }
-            (sought, _) => sought,
-        }
+        self.reader.lookup(key, version).await
     }
 
     /// Returns the metadata of one version, read with the given consistency level.
@@ -273,7 +291,7 @@ impl Client {
         version: Option<VersionNumber>,
         freshness: Freshness,
     ) -> Result<CommittedVersion, RequestError> {
-        self.content.lookup(Lookup { key: key.clone(), version, freshness: self.fresh(freshness) }).await
+        self.reader.lookup_with_freshness(key, version, freshness).await
     }
 
     /// Deletes one version or, if `version` is `None`, all existing versions, and returns their numbers.
@@ -298,21 +316,7 @@ impl Client {
     /// # Errors
     /// Fails if a lookup fails for any reason other than a deleted version.
     pub async fn versions_of(&self, newest: &CommittedVersion) -> Result<Vec<CommittedVersion>, RequestError> {
-        let (key, freshness) = (&newest.key(), Freshness::AtLeast(newest.index));
-        // Version numbers count from 1 and are never reused; those of deleted versions are holes.
-        let older =
-            stream::iter((1..=newest.highest.unwrap_or(newest.version).0).filter(|number| *number != newest.version.0))
-                .map(|number| self.lookup_with_freshness(key, Some(VersionNumber(number)), freshness))
-                .buffered(LOOKUPS_AT_ONCE);
-        let found = older.filter_map(|found| async move {
-            match found {
-                Err(fault) if fault.class == Class::NotFound => None,
-                other => Some(other),
-            }
-        });
-        let mut versions: Vec<CommittedVersion> = found.try_collect().await?;
-        versions.push(newest.clone());
-        Ok(versions)
+        self.reader.versions_of(newest).await
     }
 
     /// Returns one page of the studies, buckets or objects in the client's tenant. The read is linearizable.
@@ -335,14 +339,7 @@ impl Client {
         scope: Scope,
         page_token: Vec<u8>,
     ) -> Result<ListPage, RequestError> {
-        let list = List {
-            tenant: tenant.clone(),
-            scope,
-            page_token,
-            rows_max: LIST_ROWS_MAX,
-            freshness: self.fresh(Freshness::Linearizable),
-        };
-        self.content.list(list).await
+        self.reader.list_in_tenant(tenant, scope, page_token).await
     }
 
     /// Returns the current versions of all DICOM instances in a study or series. Attached documents are omitted.
@@ -350,15 +347,7 @@ impl Client {
     /// # Errors
     /// Fails if the caller lacks read access or no leader can be reached.
     pub async fn list_instances(&self, tenant: &Tenant, scope: Scope) -> Result<Vec<CommittedVersion>, RequestError> {
-        let (mut found, mut token) = (Vec::new(), Vec::new());
-        loop {
-            let page = self.list_in_tenant(tenant, scope.clone(), token).await?;
-            found.extend(page.instances.into_iter().filter(|sealed| sealed.commit.key.is_instance()));
-            token = page.next_page_token;
-            if token.is_empty() {
-                return Ok(found);
-            }
-        }
+        self.reader.list_instances(tenant, scope).await
     }
 
     /// Searches for patients, studies, series or instances by DICOM attributes, and returns one page of results.
@@ -370,7 +359,7 @@ impl Client {
     /// # Errors
     /// Returns `PV-SEARCH-UNAVAILABLE` if no reachable node has a search index.
     pub async fn search(&self, mut find: Find) -> Result<FoundPage, RequestError> {
-        find.freshness = self.fresh(find.freshness);
+        find.freshness = self.reader.fresh(find.freshness);
         if find.freshness == Freshness::Linearizable {
             let newest = timeout(self.env().as_ref(), LEADER_WITHIN, self.coordinator().search(find.clone())).await;
             match newest {
@@ -391,23 +380,6 @@ impl Client {
         self.coordinator().locate(tenant, instances).await
     }
 
-    /// Transfers every shard of one version to the coordinator and verifies it. To verify many objects, prefer
-    /// [`Client::verify_objects`].
-    ///
-    /// # Errors
-    /// Fails if the request is denied or cannot be made. Missing and corrupt shards are reported in the result.
-    pub async fn verify(&self, stored: &CommittedVersion) -> Result<Vec<ShardCheck>, RequestError> {
-        self.content.verify(stored).await
-    }
-
-    /// Issues a new receipt for a stored version, and returns it in both decoded and signed form.
-    ///
-    /// # Errors
-    /// Fails if the version's metadata cannot be decrypted or the receipt cannot be signed.
-    pub async fn receipt(&self, stored: &CommittedVersion) -> Result<(Receipt, Vec<u8>), RequestError> {
-        self.signing.receipt(stored).await
-    }
-
     /// Returns the most recently seen cluster layout, and fetches it if necessary.
     ///
     /// # Errors
@@ -415,14 +387,79 @@ impl Client {
     pub async fn layout(&self) -> Result<Arc<Layout>, RequestError> {
         self.coordinator().layout().await
     }
+
+    /// Starts reading an object or a byte range of it. If a node fails during the read, the client continues from other
+    /// nodes. Requires the `reader`, `curator` or `backup` role.
+    ///
+    /// # Errors
+    /// Returns `PV-NOT-FOUND` if the version does not exist, and `PV-INVALID-RANGE` if the range starts beyond the end
+    /// of the object. Later failures, such as `PV-DATA-UNAVAILABLE`, are returned by the stream.
+    pub async fn get(&self, query: GetQuery) -> Result<ContentStream, RequestError> {
+        self.reader.get(query).await
+    }
+
+    /// Stores an object and returns after it is durable and committed. Requires the `writer` role.
+    ///
+    /// Transient failures are retried, with up to six attempts that start within 60 seconds. The content is not parsed,
+    /// so set `header.attributes` to make a DICOM instance searchable.
+    ///
+    /// # Errors
+    /// If the error's class is [`Class::Unknown`], the object may have been stored, and it is
+    /// safe to repeat the call. After any other error, nothing was stored.
+    ///
+    /// # Cancellation safety
+    /// If the future is dropped, the object is either stored completely or not at all. Treat the outcome as unknown.
+    pub async fn put(
+        &self,
+        header: PutHeader,
+        source: &Source,
+        progress: ProgressCallback<'_>,
+    ) -> Result<PutOutput, RequestError> {
+        self.writer.put(header, source, progress).await
+    }
+
+    /// Makes a single attempt of [`Client::put`], for callers that implement their own retries.
+    ///
+    /// # Errors
+    /// See [`Client::put`].
+    pub async fn put_once(
+        &self,
+        header: PutHeader,
+        source: &Source,
+        progress: ProgressCallback<'_>,
+    ) -> Result<PutOutput, RequestError> {
+        self.writer.put_once(header, source, progress).await
+    }
 }
 
-fn missing_version(key: &ObjectKey, version: VersionNumber, newest: VersionNumber) -> RequestError {
-    let text = format!(
-        "version {version} of {key} not found (the latest version is {newest}); list the versions with `pacsvault \
-         object stat KEY --versions`"
-    );
-    RequestError::new(Class::NotFound, ErrorCode::NotFound, text)
+/// The APIs that a [`Client`] returns. None of them refers back to the client.
+///
+/// They are only lent out, because certificates are reloaded only while the [`Connection`] exists, and most of the APIs
+/// do not hold it.
+struct Apis {
+    admin: ClusterAdmin,
+    audit_log: AuditLog,
+    buckets: Buckets,
+    corrections: Corrections,
+    governance: Governance,
+    reports: Reports,
+    verification: Verification,
+}
+
+impl Apis {
+    fn new(connection: &Arc<Connection>, reader: &ObjectReader, writer: &ObjectWriter) -> Self {
+        let coordinator = &connection.coordinator;
+        let tenant = &connection.config.tenant;
+        Self {
+            admin: ClusterAdmin::new(connection.clone()),
+            audit_log: AuditLog::new(coordinator.clone()),
+            buckets: Buckets::new(coordinator.clone()),
+            corrections: Corrections::new(coordinator.clone(), tenant.clone(), reader.clone(), writer.clone()),
+            governance: Governance::new(coordinator.clone(), tenant.clone()),
+            reports: Reports::new(coordinator.clone()),
+            verification: Verification::new(connection.clone(), reader.clone(), writer.clone()),
+        }
+    }
 }
 
 /// The signer of a client that never coordinates writes. It always fails.

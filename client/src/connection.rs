@@ -9,12 +9,21 @@ use futures::{StreamExt, stream::FuturesUnordered};
 use pacsvault_coordinator::{Coordinator, repeat::worth_repeating};
 use pacsvault_ports::{
     env::SharedEnv,
-    peer::{Class, ErrorCode, RequestError, Target},
+    peer::{Call, Class, ErrorCode, Peer, PeerExt, Request, RequestError, Target, answer_to},
 };
 use pacsvault_transport::TonicPeer;
 use tokio::time::{sleep, timeout};
 
 use crate::{config::Config, trust::Trust};
+
+/// The response of one specific node.
+#[derive(Debug)]
+pub struct NodeResponse<T> {
+    /// The response message.
+    pub response: T,
+    /// The address of the node that relayed the request, if the target was not directly reachable.
+    pub relayed_by: Option<String>,
+}
 
 /// The credentials, transport and coordinator of a client.
 pub struct Connection {
@@ -34,6 +43,27 @@ impl Connection {
         coordinator: Coordinator,
     ) -> Self {
         Self { config, trust, env, peer, coordinator }
+    }
+
+    /// Implements [`Client::call_node`](crate::Client::call_node).
+    pub async fn call_node<C: Call>(
+        &self,
+        target: &Target,
+        call: C,
+        within: Duration,
+    ) -> Result<NodeResponse<C::Reply>, RequestError> {
+        let fault = match self.peer.ask(target, call.clone(), within).await {
+            Ok(reply) => return Ok(NodeResponse { response: reply, relayed_by: None }),
+            Err(fault) => fault,
+        };
+        let through = self.coordinator.answered_last().filter(|through| through.address != target.address);
+        let (Some(node), Some(through), ErrorCode::NodeUnreachable) = (target.name.clone(), through, fault.code) else {
+            return Err(fault);
+        };
+        let request = Request::For { node, request: Box::new(call.request()) };
+        let only_reads = request.only_reads();
+        let reply = self.peer.call(&through, request, within).await?;
+        Ok(NodeResponse { response: answer_to::<C>(reply, only_reads)?, relayed_by: Some(through.address) })
     }
 
     /// Returns the currently preferred node.
@@ -107,6 +137,14 @@ impl Connection {
         // A question leaves nothing in doubt.
         Err(last.map_or_else(none, |fault| RequestError { class: Class::Retry, ..fault }))
     }
+}
+
+/// Calls the RPC that the type of `request` selects, on any node that responds.
+pub async fn call<Q, A>(coordinator: &Coordinator, request: Q) -> Result<A, RequestError>
+where
+    Box<Q>: Call<Reply = Box<A>>,
+{
+    Ok(*coordinator.ask(Box::new(request)).await?)
 }
 
 /// Returns the target for sending requests to a node in the layout.

@@ -7,7 +7,7 @@
 use std::{collections::BTreeSet, fmt::Write};
 
 use bytes::Bytes;
-use pacsvault_coordinator::PutHeader;
+use pacsvault_coordinator::{Coordinator, PutHeader};
 use pacsvault_dicom::{
     correction::{mean, meant},
     patient_label,
@@ -20,7 +20,11 @@ use pacsvault_model::{
 };
 use pacsvault_ports::peer::{Class, ErrorCode, Find, FindLevel, Freshness, RequestError, Scope};
 
-use crate::{Client, PutOutput, Source};
+use crate::{
+    objects::{ObjectReader, ObjectWriter},
+    source::Source,
+    write::PutOutput,
+};
 
 /// The DICOM attribute Reason for the Attribute Modification.
 const REASON: u32 = 0x0400_0565;
@@ -30,7 +34,7 @@ const STUDY: u32 = 0x0020_000d;
 /// The tags of the attributes that identify a patient and are copied by a merge: name, ID, issuer, birth date and sex.
 pub const IDENTITY: [u32; 5] = [0x0010_0010, PATIENT_ID, ISSUER, 0x0010_0030, 0x0010_0040];
 
-/// The result of [`Client::merge`].
+/// The result of [`Corrections::merge`].
 #[derive(Debug, Default)]
 pub struct MergeOutcome {
     /// The studies that were moved to the target patient.
@@ -50,7 +54,7 @@ pub fn corrected_attributes(correction: &CommittedVersion) -> Vec<Attribute> {
     correction.attributes().iter().filter(|attribute| attribute.tag != REASON).cloned().collect()
 }
 
-/// Parses the content of a document written by [`Client::correct`]. Returns its attributes followed by the reason, or
+/// Parses the content of a document written by [`Corrections::correct`]. Returns its attributes followed by the reason, or
 /// `None` if the content is not a correction.
 pub fn parse_correction(content: &[u8]) -> Option<Vec<Attribute>> {
     let attribute = |line: &str| {
@@ -71,13 +75,27 @@ pub fn parse_correction(content: &[u8]) -> Option<Vec<Attribute>> {
     Some(attributes)
 }
 
-impl Client {
+/// Reads and writes corrections, and merges patients. Returned by
+/// [`Client::corrections`](crate::Client::corrections).
+pub struct Corrections {
+    coordinator: Coordinator,
+    /// The tenant of the client.
+    tenant: Tenant,
+    reader: ObjectReader,
+    writer: ObjectWriter,
+}
+
+impl Corrections {
+    pub(crate) fn new(coordinator: Coordinator, tenant: Tenant, reader: ObjectReader, writer: ObjectWriter) -> Self {
+        Self { coordinator, tenant, reader, writer }
+    }
+
     /// Returns the current correction of a study, or `None` if the study has none.
     ///
     /// # Errors
     /// Fails if the caller lacks read access or no node responds.
-    pub async fn correction(&self, tenant: &Tenant, study: &Uid) -> Result<Option<CommittedVersion>, RequestError> {
-        match self.lookup(&correction_of(tenant, study), None).await {
+    pub async fn current(&self, tenant: &Tenant, study: &Uid) -> Result<Option<CommittedVersion>, RequestError> {
+        match self.reader.lookup(&correction_of(tenant, study), None).await {
             Ok(found) => Ok(Some(found).filter(is_correction)),
             Err(fault) if fault.class == Class::NotFound => Ok(None),
             Err(fault) => Err(fault),
@@ -88,12 +106,13 @@ impl Client {
     ///
     /// # Errors
     /// Fails if the caller lacks read access or no leader can be reached.
-    pub async fn corrections(&self, study: &Uid) -> Result<Vec<CommittedVersion>, RequestError> {
+    pub async fn history(&self, study: &Uid) -> Result<Vec<CommittedVersion>, RequestError> {
         match self
-            .lookup_with_freshness(&correction_of(&self.config().tenant, study), None, Freshness::Linearizable)
+            .reader
+            .lookup_with_freshness(&correction_of(&self.tenant, study), None, Freshness::Linearizable)
             .await
         {
-            Ok(newest) => self.versions_of(&newest).await,
+            Ok(newest) => self.reader.versions_of(&newest).await,
             Err(fault) if fault.class == Class::NotFound => Ok(Vec::new()),
             Err(fault) => Err(fault),
         }
@@ -106,15 +125,15 @@ impl Client {
     /// the study's instances currently name.
     ///
     /// # Errors
-    /// See [`Client::put`].
+    /// See [`Client::put`](crate::Client::put).
     pub async fn correct(
         &self,
         study: &Uid,
         mut attributes: Vec<Attribute>,
         why: &str,
     ) -> Result<PutOutput, RequestError> {
-        let tenant = &self.config().tenant;
-        let last = self.corrections(study).await?.last().map_or(0, |last| last.version.0);
+        let tenant = &self.tenant;
+        let last = self.history(study).await?.last().map_or(0, |last| last.version.0);
         attributes.retain(|attribute| attribute.tag != REASON);
         if attributes.iter().all(|attribute| attribute.tag == MEANT_PATIENTS) {
             attributes.clear();
@@ -130,7 +149,7 @@ impl Client {
         attributes.push(Attribute { tag: REASON, value: why.to_owned() });
         let mut header = PutHeader::new(correction_of(tenant, study), CORRECTION);
         header.attributes = attributes;
-        self.put(header, &Source::from(Bytes::from(text)), &|_| {}).await
+        self.writer.put(header, &Source::from(Bytes::from(text)), &|_| {}).await
     }
 
     /// Moves all studies of the patient with the ID `from` to the patient with the ID `into`, by correcting each study.
@@ -152,7 +171,7 @@ impl Client {
         let mut merged = MergeOutcome::default();
         for study in uids(&of_source) {
             let patients = self.patients_in(&study).await?;
-            let mut right = self.corrections(&study).await?.last().map(corrected_attributes).unwrap_or_default();
+            let mut right = self.history(&study).await?.last().map(corrected_attributes).unwrap_or_default();
             if patients.iter().any(|id| id != from && (id != into || !right.is_empty())) {
                 merged.skipped.push(study);
                 continue;
@@ -164,7 +183,7 @@ impl Client {
         Ok(merged)
     }
 
-    /// Reverses a [`Client::merge`], and returns the studies that were moved back to `from`. Later corrections of other
+    /// Reverses a [`Corrections::merge`], and returns the studies that were moved back to `from`. Later corrections of other
     /// attributes are preserved.
     ///
     /// # Errors
@@ -173,7 +192,7 @@ impl Client {
         let marker = MergeMarker { from, into };
         let mut returned = Vec::new();
         for study in uids(&self.patient_studies(into).await?) {
-            let known = self.corrections(&study).await?;
+            let known = self.history(&study).await?;
             let present = known.last().map(corrected_attributes).unwrap_or_default();
             let identity = with_identity(Vec::new(), &present);
             let is_it = |one: &CommittedVersion| {
@@ -195,7 +214,7 @@ impl Client {
     /// # Errors
     /// Fails if the caller lacks read access or no leader can be reached.
     pub async fn original_patients(&self, study: &Uid) -> Result<BTreeSet<String>, RequestError> {
-        let images = self.list_instances(&self.config().tenant, Scope::Study(study.clone())).await?;
+        let images = self.reader.list_instances(&self.tenant, Scope::Study(study.clone())).await?;
         Ok(images.iter().map(|image| patient_label(image.attributes())).collect())
     }
 
@@ -245,7 +264,7 @@ impl Client {
         mut each: impl FnMut(Vec<Vec<Attribute>>),
     ) -> Result<(), RequestError> {
         let mut find = Find {
-            tenant: self.config().tenant.clone(),
+            tenant: self.tenant.clone(),
             level: FindLevel::Study,
             filters: wanted,
             fuzzy: false,
@@ -258,7 +277,7 @@ impl Client {
         };
         loop {
             let page =
-                self.coordinator().search(Find { freshness: self.fresh(find.freshness), ..find.clone() }).await?;
+                self.coordinator.search(Find { freshness: self.reader.fresh(find.freshness), ..find.clone() }).await?;
             each(page.rows);
             find.page_token = page.next_page_token;
             if find.page_token.is_empty() {

@@ -1,26 +1,27 @@
 //! The policy, retention status, erasure checks and commands that may require two-person approval.
 
+use pacsvault_coordinator::Coordinator;
 use pacsvault_model::{
     catalog::{Command, approval, command::Govern},
-    ids::Digest,
+    ids::{Digest, Tenant},
     limits::COMMANDS_PER_ENTRY_MAX,
-    wire::v1,
+    wire::{Invalid, text, v1},
 };
-use pacsvault_ports::peer::{Call, RequestError, accepted};
+use pacsvault_ports::peer::{Class, ErrorCode, RequestError, accepted};
 
-use crate::Client;
+use crate::connection::call;
 
-impl Client {
-    /// Calls an RPC of the `Governance` or `Buckets` service. The type of the request selects the RPC.
-    ///
-    /// # Errors
-    /// Returns the RPC's error, or a retryable error if no node responds. The [`v1`] messages document the requests,
-    /// and the gRPC API reference lists the required roles.
-    pub async fn call<Q, A>(&self, request: Q) -> Result<A, RequestError>
-    where
-        Box<Q>: Call<Reply = Box<A>>,
-    {
-        Ok(*self.coordinator().ask(Box::new(request)).await?)
+/// Reads the policy and retention status, and executes commands. Returned by
+/// [`Client::governance`](crate::Client::governance).
+pub struct Governance {
+    coordinator: Coordinator,
+    /// The tenant of the client.
+    tenant: Tenant,
+}
+
+impl Governance {
+    pub(crate) fn new(coordinator: Coordinator, tenant: Tenant) -> Self {
+        Self { coordinator, tenant }
     }
 
     /// Returns the policy, and the legal holds, pending approvals and trash status of the client's tenant.
@@ -28,7 +29,7 @@ impl Client {
     /// # Errors
     /// Fails unless the caller has the `curator`, `auditor`, `operator` or `backup` role.
     pub async fn overview(&self) -> Result<v1::GetOverviewResponse, RequestError> {
-        self.call(v1::GetOverviewRequest { tenant: self.config().tenant.to_string(), full_policy: false }).await
+        call(&self.coordinator, v1::GetOverviewRequest { tenant: self.tenant.to_string(), full_policy: false }).await
     }
 
     /// Calls `each` with the retention status of every study or bucket that `request` selects, reading all pages.
@@ -41,7 +42,7 @@ impl Client {
         mut each: impl FnMut(v1::RetentionStatus),
     ) -> Result<(), RequestError> {
         loop {
-            let page = self.call(request.clone()).await?;
+            let page = call(&self.coordinator, request.clone()).await?;
             page.statuses.into_iter().for_each(&mut each);
             request.page_token = page.next_page_token;
             if request.page_token.is_empty() {
@@ -58,9 +59,11 @@ impl Client {
     pub async fn verify_erasure(&self, scope: &str) -> Result<v1::VerifyErasureResponse, RequestError> {
         let mut all = v1::VerifyErasureResponse::default();
         loop {
-            let page = self
-                .call(v1::VerifyErasureRequest { scope: scope.to_owned(), page_token: all.next_page_token })
-                .await?;
+            let page = call(
+                &self.coordinator,
+                v1::VerifyErasureRequest { scope: scope.to_owned(), page_token: all.next_page_token },
+            )
+            .await?;
             let (records, opened) = (all.records + page.records, all.decryptable + page.decryptable);
             all = v1::VerifyErasureResponse {
                 records,
@@ -88,7 +91,7 @@ impl Client {
         };
         let runs = commands.chunk_by(|one, next| is_of_one_key(one) && is_of_one_key(next));
         for some in runs.flat_map(|run| run.chunks(COMMANDS_PER_ENTRY_MAX)) {
-            accepted(&self.coordinator().propose(some.to_vec()).await?)?;
+            accepted(&self.coordinator.propose(some.to_vec()).await?)?;
         }
         Ok(())
     }
@@ -104,8 +107,9 @@ impl Client {
             self.execute(&[Govern::Request(some.to_vec()).into()]).await?;
             let asked = Some(v1::Commands { commands: some.iter().map(v1::Command::from).collect() });
             let own = v1::ApprovalRequest { commands: asked, ..v1::ApprovalRequest::default() };
-            let tenant = approval::tenant_of(&own).unwrap_or_else(|| self.config().tenant.clone()).to_string();
-            let waiting = self.call(v1::GetOverviewRequest { tenant, full_policy: false }).await?.requests;
+            let tenant = approval::tenant_of(&own).unwrap_or_else(|| self.tenant.clone()).to_string();
+            let waiting =
+                call(&self.coordinator, v1::GetOverviewRequest { tenant, full_policy: false }).await?.requests;
             digests.extend(
                 waiting
                     .iter()
@@ -116,4 +120,19 @@ impl Client {
         }
         Ok(digests)
     }
+
+    /// Returns all tenants that have ever stored data or created a bucket, ordered by name.
+    ///
+    /// # Errors
+    /// Fails unless the caller has the `backup`, `auditor` or `operator` role for the cluster.
+    pub async fn tenants(&self) -> Result<Vec<Tenant>, RequestError> {
+        let whole =
+            call(&self.coordinator, v1::GetOverviewRequest { tenant: self.tenant.to_string(), full_policy: true })
+                .await?;
+        whole.tenants.iter().map(|name| text("tenants", name).map_err(invalid_argument)).collect()
+    }
+}
+
+pub(crate) fn invalid_argument(invalid: Invalid) -> RequestError {
+    RequestError::new(Class::Reject, ErrorCode::InvalidArgument, invalid.to_string())
 }

@@ -2,6 +2,18 @@
 //!
 //! Start with [`Client`]. All operations are asynchronous and need a Tokio runtime.
 //!
+//! [`Client`] reads, writes and searches objects. The other operations are grouped into APIs that share its connection:
+//!
+//! | Method | Operations |
+//! |---|---|
+//! | [`Client::admin`] | Cluster status, drains, profiles and maintenance |
+//! | [`Client::audit_log`] | Reading the audit log |
+//! | [`Client::buckets`] | S3 buckets |
+//! | [`Client::corrections`] | Corrections and patient merges |
+//! | [`Client::governance`] | The policy, retention and approvals |
+//! | [`Client::reports`] | Job reports |
+//! | [`Client::verification`] | Verifying stored versions and issuing receipts |
+//!
 //! # Example
 //!
 //! This program stores a DICOM file and verifies the receipt. The `examples` directory also has programs that read a
@@ -50,6 +62,7 @@ mod content;
 pub mod correction;
 pub mod governance;
 pub mod listing;
+mod objects;
 pub mod read;
 pub mod receipt;
 pub mod report;
@@ -62,7 +75,7 @@ pub mod write;
 
 pub use client::{Client, Mode};
 pub use config::{Config, Settings};
-pub use connection::target_of;
+pub use connection::{NodeResponse, target_of};
 pub use pacsvault_coordinator::{GetQuery, PutHeader};
 /// Reads the UIDs and the searchable attributes of DICOM files.
 pub use pacsvault_dicom as dicom;

@@ -13,28 +13,14 @@ use futures::{
     Stream, StreamExt,
     stream::{self, BoxStream},
 };
-use pacsvault_coordinator::{Download, GetQuery};
+use pacsvault_coordinator::Download;
 use pacsvault_model::catalog::CommittedVersion;
 use pacsvault_ports::peer::RequestError;
-
-use crate::Client;
 
 /// A [`Stream`] of an object's content, in order. It ends after the first error. Dropping it cancels the read.
 pub struct ContentStream {
     sealed: CommittedVersion,
     pieces: BoxStream<'static, Result<Bytes, RequestError>>,
-}
-
-impl Client {
-    /// Starts reading an object or a byte range of it. If a node fails during the read, the client continues from other
-    /// nodes. Requires the `reader`, `curator` or `backup` role.
-    ///
-    /// # Errors
-    /// Returns `PV-NOT-FOUND` if the version does not exist, and `PV-INVALID-RANGE` if the range starts beyond the end
-    /// of the object. Later failures, such as `PV-DATA-UNAVAILABLE`, are returned by the stream.
-    pub async fn get(&self, query: GetQuery) -> Result<ContentStream, RequestError> {
-        self.content.get(GetQuery { freshness: self.fresh(query.freshness), ..query }).await
-    }
 }
 
 impl ContentStream {

@@ -13,7 +13,7 @@ use pacsvault_runtime::wall_now;
 use pacsvault_security::{Credentials, Error, credentials::Files};
 use pacsvault_transport::{CertificateSigner, TonicPeer};
 
-use crate::Config;
+use crate::config::Config;
 
 /// The interval between checks of the files.
 const LOOK_EVERY: Duration = Duration::from_secs(10);
@@ -87,7 +87,7 @@ mod tests {
     use pacsvault_security::{Authority, Role, pki::Request};
 
     use super::*;
-    use crate::Settings;
+    use crate::config::Settings;
 
     #[tokio::test]
     async fn a_running_client_follows_its_certificate_files() {

@@ -4,7 +4,7 @@
 //! catalog. A shard that moves during the call is checked in its new location. An object that is deleted during the
 //! call is omitted from the result.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::Arc};
 
 use futures::{StreamExt, stream};
 use pacsvault_coordinator::{ShardCheck, ShardFinding};
@@ -12,12 +12,16 @@ use pacsvault_model::{
     catalog::CommittedVersion,
     ids::{Digest, ShardIndex, StripeIndex, VolumeId},
     layout::Layout,
+    receipt::Receipt,
     shard::ShardId,
 };
 use pacsvault_ports::peer::{Class, ErrorCode, Freshness, RequestError, ShardProof, VerifyShards};
 use pacsvault_security::Role;
 
-use crate::{Client, target_of};
+use crate::{
+    connection::{Connection, target_of},
+    objects::{ObjectReader, ObjectWriter},
+};
 
 /// A stored version and the verification result for each of its shards.
 pub type VerifiedObject = (CommittedVersion, Vec<ShardCheck>);
@@ -43,17 +47,29 @@ struct Wanted {
     bytes: u64,
 }
 
-impl Client {
+/// Verifies stored versions and issues receipts for them. Returned by
+/// [`Client::verification`](crate::Client::verification).
+pub struct Verification {
+    connection: Arc<Connection>,
+    reader: ObjectReader,
+    writer: ObjectWriter,
+}
+
+impl Verification {
+    pub(crate) fn new(connection: Arc<Connection>, reader: ObjectReader, writer: ObjectWriter) -> Self {
+        Self { connection, reader, writer }
+    }
+
     /// Reads and verifies every shard of the given versions.
     ///
     /// With an operator certificate, the nodes verify their shards locally. With other certificates, or if a node does
-    /// not support that, this method falls back to [`Client::verify`], which transfers the shards.
+    /// not support that, this method falls back to [`Verification::verify_by_transfer`], which transfers the shards.
     ///
     /// # Errors
     /// Fails if the catalog is unavailable or the request is denied. Missing, corrupt and unreachable shards are
     /// reported in the result.
     pub async fn verify_objects(&self, versions: &[CommittedVersion]) -> Result<Vec<VerifiedObject>, RequestError> {
-        if self.credentials().identity().role == Role::Operator {
+        if self.connection.trust.present().identity().role == Role::Operator {
             match self.verify_on_nodes(versions).await {
                 Err(fault) if fault.code == ErrorCode::Unsupported => {
                     tracing::info!(reason = %fault, "node does not support shard verification; verifying through another node");
@@ -63,7 +79,7 @@ impl Client {
         }
         let mut proven = Vec::with_capacity(versions.len());
         for sealed in versions {
-            proven.push((sealed.clone(), self.verify(sealed).await?));
+            proven.push((sealed.clone(), self.reader.verify(sealed).await?));
         }
         Ok(proven)
     }
@@ -71,7 +87,8 @@ impl Client {
     /// Has the nodes verify every shard of the given versions locally. Requires an operator or node certificate.
     ///
     /// # Errors
-    /// Fails like [`Client::verify_objects`], and with `PV-UNSUPPORTED` if a node does not support local verification.
+    /// Fails like [`Verification::verify_objects`], and with `PV-UNSUPPORTED` if a node does not support local
+    /// verification.
     pub async fn verify_on_nodes(&self, versions: &[CommittedVersion]) -> Result<Vec<VerifiedObject>, RequestError> {
         let mut proven = Vec::new();
         let mut open: Vec<CommittedVersion> = versions.to_vec();
@@ -97,9 +114,26 @@ impl Client {
         Ok(proven)
     }
 
+    /// Transfers every shard of one version to the coordinator and verifies it. To verify many objects, prefer
+    /// [`Verification::verify_objects`].
+    ///
+    /// # Errors
+    /// Fails if the request is denied or cannot be made. Missing and corrupt shards are reported in the result.
+    pub async fn verify_by_transfer(&self, stored: &CommittedVersion) -> Result<Vec<ShardCheck>, RequestError> {
+        self.reader.verify(stored).await
+    }
+
+    /// Issues a new receipt for a stored version, and returns it in both decoded and signed form.
+    ///
+    /// # Errors
+    /// Fails if the version's metadata cannot be decrypted or the receipt cannot be signed.
+    pub async fn issue_receipt(&self, stored: &CommittedVersion) -> Result<(Receipt, Vec<u8>), RequestError> {
+        self.writer.receipt(stored).await
+    }
+
     /// Returns the current catalog record of a version, or `None` if it has been deleted.
     async fn renewed(&self, held: &CommittedVersion) -> Result<Option<CommittedVersion>, RequestError> {
-        let now = self.lookup_with_freshness(&held.key(), Some(held.version), Freshness::Linearizable).await;
+        let now = self.reader.lookup_with_freshness(&held.key(), Some(held.version), Freshness::Linearizable).await;
         match now {
             Err(fault) if fault.class == Class::NotFound => Ok(None),
             other => other.map(Some),
@@ -107,7 +141,7 @@ impl Client {
     }
 
     async fn prove_once(&self, objects: Vec<CommittedVersion>) -> Result<Vec<VerifiedObject>, RequestError> {
-        let layout = self.layout().await?;
+        let layout = self.connection.coordinator.layout().await?;
         let mut proven: Vec<VerifiedObject> = objects
             .into_iter()
             .map(|sealed| {
@@ -146,7 +180,7 @@ impl Client {
         let mut findings = Vec::with_capacity(shards.len());
         for batch in batches(shards) {
             let ids = batch.iter().map(|wanted| wanted.id).collect();
-            let asked = self.call_node(&target, VerifyShards { volume, shards: ids }, BATCH_WITHIN).await;
+            let asked = self.connection.call_node(&target, VerifyShards { volume, shards: ids }, BATCH_WITHIN).await;
             let reply = asked.map(|told| told.response);
             findings.extend(judge(batch, reply)?);
         }

@@ -81,7 +81,7 @@ impl Gateway {
     /// # Errors
     /// Fails if no node responds.
     pub async fn correction(&self, tenant: &Tenant, study: &Uid) -> Result<Vec<Attribute>, RequestError> {
-        let found = self.client.correction(tenant, study).await?;
+        let found = self.client.corrections().current(tenant, study).await?;
         Ok(found.map(|found| found.attributes().to_vec()).unwrap_or_default())
     }
 

@@ -246,7 +246,7 @@ async fn name(client: &Client, options: &Options) -> Result<String, Error> {
         let numbered = other.rsplit_once('-').filter(|(_, number)| number.len() >= 3 && number.parse::<u64>().is_ok());
         other == name || (options.split_bytes.is_some() && numbered.is_some_and(|(first, _)| first == name))
     };
-    if register::media(&client.overview().await?.reports).any(|(_, last)| is_taken(&last.name)) {
+    if register::media(&client.governance().overview().await?.reports).any(|(_, last)| is_taken(&last.name)) {
         return Err(Error::NameTaken(name));
     }
     Ok(name)
@@ -270,7 +270,7 @@ impl<O: Observer> Run<'_, O> {
         if keys.is_empty() {
             return Ok(self.options.studies.iter().cloned().collect());
         }
-        Ok(self.client.find_studies(keys).await?)
+        Ok(self.client.corrections().find_studies(keys).await?)
     }
 
     /// All studies, or all buckets, a page at a time.
@@ -354,7 +354,7 @@ impl<O: Observer> Run<'_, O> {
         found.retain(|sealed| !is_disposable(&sealed.commit.media_type) && !is_marker(sealed));
         self.listed_at = found.iter().map(|sealed| sealed.index).fold(self.listed_at, LogIndex::max);
         let item = async |sealed: CommittedVersion| {
-            let (said, receipt) = self.client.receipt(&sealed).await?;
+            let (said, receipt) = self.client.verification().issue_receipt(&sealed).await?;
             Ok(Item {
                 key: said.key,
                 version: said.version,
@@ -395,7 +395,7 @@ impl<O: Observer> Run<'_, O> {
     }
 
     async fn open(&self) -> Result<(Writer, PathBuf, Instant), Error> {
-        if register::media(&self.client.overview().await?.reports).count() >= Kind::Medium.names_max() {
+        if register::media(&self.client.governance().overview().await?.reports).count() >= Kind::Medium.names_max() {
             return Err(Error::InventoryFull);
         }
         let (mut name, mut dir) = (self.name.clone(), self.options.dir.clone());

@@ -218,8 +218,8 @@ async fn admit(client: &Client, medium: &Medium, options: &Options) -> Result<()
     if label.tenant != *own {
         return Err(Error::OtherTenant { client: own.clone(), medium: label.tenant.clone() });
     }
-    let is_known =
-        label.cluster == client.credentials().cluster() && register::knows(&client.overview().await?.reports, medium)?;
+    let is_known = label.cluster == client.credentials().cluster()
+        && register::knows(&client.governance().overview().await?.reports, medium)?;
     if is_known || options.allow_unknown {
         return Ok(());
     }

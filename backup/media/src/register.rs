@@ -111,9 +111,9 @@ pub async fn record_verification(
     let interval = due_days.map_or(before, |days| u64::from(days) * DAY_MILLIS);
     let due_millis = if interval == 0 { 0 } else { wall_now().0.saturating_add(interval) };
     let took_ms = u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
-    client.submit_report(v1::JobReport { took_ms, ..good(medium, due_millis) }).await?;
+    client.reports().submit(v1::JobReport { took_ms, ..good(medium, due_millis) }).await?;
     // The catalog bounds what a backup's certificate says.
-    let records = client.overview().await?.reports;
+    let records = client.governance().overview().await?.reports;
     let due_millis = find(&records, &medium.label().name).map_or(0, |(record, _)| record.due_millis);
     Ok((due_millis > 0).then_some(WallMillis(due_millis)))
 }

@@ -131,10 +131,10 @@ impl Terms {
 /// All buckets of a tenant, also empty ones.
 pub(super) async fn buckets(client: &Client, tenant: &Tenant) -> Result<Vec<Bucket>, RequestError> {
     let mut all = Vec::new();
-    for listed in client.buckets(tenant).await? {
+    for listed in client.buckets().list(tenant).await? {
         let Ok(name) = listed.name.parse() else { continue };
         let extent = Extent::of_bucket(tenant, name);
-        let record = if listed.settings.is_empty() { Some(listed) } else { client.bucket(&extent).await? };
+        let record = if listed.settings.is_empty() { Some(listed) } else { client.buckets().get(&extent).await? };
         all.extend(record.map(|record| Bucket::of(extent, record)));
     }
     Ok(all)
@@ -148,7 +148,7 @@ pub(super) async fn versions(client: &Client, bucket: &Extent) -> Result<Vec<Ver
         let (extent, prefix) = (bucket.to_string(), prefix.to_owned());
         let mut asked = v1::ListObjectsRequest { scope: extent, prefix, versions: true, ..Default::default() };
         loop {
-            let page = match client.list_objects(asked.clone()).await {
+            let page = match client.buckets().list_objects(asked.clone()).await {
                 Err(fault) if fault.class == Class::NotFound => return Ok(Vec::new()),
                 page => page?,
             };

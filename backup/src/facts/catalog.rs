@@ -280,7 +280,7 @@ async fn audit_log<E: From<RequestError>>(
         let mut asked =
             v1::ReadAuditLogRequest { scope: extent, size: Some(signed.size), ..v1::ReadAuditLogRequest::default() };
         while asked.from < signed.size {
-            for told in client.audit_page(&mut asked).await?.lines {
+            for told in client.audit_log().read_page(&mut asked).await?.lines {
                 let it = parse_record(&told.line)?;
                 let entry = usize::try_from(it.number / PIECE_RECORDS).ok().and_then(|at| reasons.get_mut(at));
                 if let Some(entry) = entry.filter(|entry| entry.content.is_none() && !it.reason_digest.is_empty()) {
@@ -318,7 +318,7 @@ async fn piece(
         v1::ReadAuditLogRequest { from: records.start, size: Some(records.end), ..v1::ReadAuditLogRequest::default() };
     let (mut lines, mut reasons) = (Vec::new(), BTreeMap::new());
     while asked.from < records.end {
-        for told in client.audit_page(&mut asked).await?.lines {
+        for told in client.audit_log().read_page(&mut asked).await?.lines {
             each(&told.line)?;
             if !told.encrypted_reason.is_empty() {
                 reasons.insert(parse_record(&told.line)?.number, BASE64_STANDARD.encode(&told.encrypted_reason));

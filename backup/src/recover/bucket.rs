@@ -32,7 +32,7 @@ pub(super) async fn set_up(client: &Client, snapshot: &Arc<dyn Snapshot>, extent
     };
     // One that only other doors than S3 have used needs no making.
     if (old.created_millis == 0 && old.versioning == 0 && old.settings.is_empty())
-        || client.bucket(extent).await?.is_some()
+        || client.buckets().get(extent).await?.is_some()
     {
         return Ok(());
     }

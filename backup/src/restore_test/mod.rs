@@ -227,10 +227,10 @@ impl Tester {
 /// # Errors
 /// Fails if the cluster is unavailable, or if the caller lacks the operator or backup role.
 pub async fn record_medium_failure(client: &Client, name: &str) -> Result<(), RequestError> {
-    let records = client.overview().await?.reports;
+    let records = client.governance().overview().await?.reports;
     let Some((_, last)) = register::find(&records, name) else { return Ok(()) };
     let detail = format!("{} the restore test failed", last.detail.split(' ').next().unwrap_or_default());
-    client.submit_report(v1::JobReport { ok: false, detail, ..last.clone() }).await
+    client.reports().submit(v1::JobReport { ok: false, detail, ..last.clone() }).await
 }
 
 /// A study that could be chosen.
@@ -351,14 +351,16 @@ impl Source {
             return Err(Error::OtherCluster);
         }
         match self {
-            Self::Medium(medium) => match register::knows(&client.overview().await?.reports, medium) {
+            Self::Medium(medium) => match register::knows(&client.governance().overview().await?.reports, medium) {
                 Ok(true) => Ok(()),
                 Ok(false) => Err(Error::NotInInventory),
                 Err(error) => Err(Error::InventoryMismatch(error)),
             },
             Self::Snapshot(snapshot) if chosen.is_empty() => {
                 let only = snapshot.entry().about.as_ref().and_then(|about| about.only.as_deref());
-                for tenant in client.tenants().await?.iter().filter(|it| only.is_none_or(|only| only == it.as_str())) {
+                for tenant in
+                    client.governance().tenants().await?.iter().filter(|it| only.is_none_or(|only| only == it.as_str()))
+                {
                     if !client.list_in_tenant(tenant, Scope::Studies, Vec::new()).await?.collections.is_empty() {
                         return Err(Error::EmptySnapshot);
                     }

@@ -43,7 +43,7 @@ pub async fn is_fully_available(client: &Client, statuses: &[NodeStatus]) -> boo
     if statuses.len() < NODES.len() || !statuses.iter().all(has_joined) {
         return false;
     }
-    let Ok(layout) = &client.status().await.layout else { return false };
+    let Ok(layout) = &client.admin().status().await.layout else { return false };
     let usable_volumes = layout.volumes.keys().filter(|volume| layout.counts(**volume));
     let nodes_up = layout.nodes.values().filter(|node| node.state == NodeState::Up);
     nodes_up.count() >= NODES.len() && usable_volumes.count() >= NODES.len()

@@ -127,7 +127,8 @@ async fn put_secret(
     secret_file: Option<&Path>,
 ) -> Result<(), Failure> {
     let secret = secret_file.map_or_else(|| Ok(drawn(client, SECRET)), read_secret)?;
-    policy.access_keys[at].encrypted_secret = client.encrypt_secret(&policy.access_keys[at].id, &secret).await?;
+    policy.access_keys[at].encrypted_secret =
+        client.buckets().encrypt_secret(&policy.access_keys[at].id, &secret).await?;
     let pair = policy.access_keys[at].clone();
     let mut value = told::key_pair(&pair, &policy);
     let result = put_in_force(context, client, policy).await;

@@ -28,7 +28,7 @@ pub async fn run(context: &Context, command: Approval) -> Result<(), Failure> {
 /// `verdict`: whether it is approved; none only shows it.
 async fn approve(context: &Context, digest: Option<Digest>, verdict: Option<bool>) -> Result<(), Failure> {
     let (client, out) = (context.connect()?, context.out);
-    let v1::GetOverviewResponse { policy, mut requests, .. } = client.overview().await?;
+    let v1::GetOverviewResponse { policy, mut requests, .. } = client.governance().overview().await?;
     requests.retain(|one| digest.is_none_or(|digest| approval::digest(one) == digest));
     let steps = |it: &v1::ApprovalRequest| it.commands.as_ref().map(|asked| asked.commands.len());
     let row = |it| json!({"request": approval::digest(it).to_string(), "requested_by": it.requested_by, "expires": time_text(it.until_millis), "operations": steps(it)});
@@ -56,7 +56,10 @@ async fn approve(context: &Context, digest: Option<Digest>, verdict: Option<bool
         });
         return Ok(());
     };
-    client.execute(&[if approved { Govern::Approve(digest) } else { Govern::Decline(digest) }.into()]).await?;
+    client
+        .governance()
+        .execute(&[if approved { Govern::Approve(digest) } else { Govern::Decline(digest) }.into()])
+        .await?;
     done(out, if approved { "\nApproved and executed the request." } else { "\nDeclined the request." })?;
     let erased = commands.iter().filter_map(|command| {
         let Command::Govern(govern) = command else { return None };

@@ -57,7 +57,7 @@ async fn walk(
 ) -> Result<String, Failure> {
     let bar = context.out.count_bar(0).with_finish(indicatif::ProgressFinish::AndClear);
     loop {
-        let page = client.audit_page(&mut asked).await?;
+        let page = client.audit_log().read_page(&mut asked).await?;
         bar.suspend(|| page.lines.into_iter().try_for_each(&mut each))?;
         if page.next == page.size {
             return Ok(page.checkpoint);

@@ -14,7 +14,7 @@ use crate::{
 
 pub async fn run(context: &Context, Bucket::List: Bucket) -> Result<(), Failure> {
     let client = context.connect()?;
-    let records = client.buckets(&client.config().tenant).await?;
+    let records = client.buckets().list(&client.config().tenant).await?;
     let mut rows = told::buckets(&records, &list_all(&client, &Scope::Buckets).await?.collections);
     for row in rows.iter_mut().filter(|_| !context.out.json) {
         row["size"] = json!(size_text(row["size_bytes"].as_u64().unwrap_or(0)));

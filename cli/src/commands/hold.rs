@@ -23,7 +23,7 @@ pub fn hold_value(hold: &v1::HoldRecord) -> Value {
 pub async fn run(context: &Context, command: Hold) -> Result<(), Failure> {
     let (client, out) = (context.connect()?, context.out);
     match command {
-        Hold::List => show(out, &HOLD_FIELDS, client.overview().await?.holds.iter().map(hold_value)),
+        Hold::List => show(out, &HOLD_FIELDS, client.governance().overview().await?.holds.iter().map(hold_value)),
         Hold::Place { name, reach, reason, dry_run } => {
             let tenant = reach.all.then(|| client.config().tenant.to_string());
             for extent in reached(&client, reach).await?.into_iter().map(|one| one.scope).chain(tenant) {
@@ -38,7 +38,7 @@ pub async fn run(context: &Context, command: Hold) -> Result<(), Failure> {
             }
         }
         Hold::Release { name, yes } => {
-            let mut holds = client.overview().await?.holds;
+            let mut holds = client.governance().overview().await?.holds;
             holds.retain(|hold| hold.name == name);
             if holds.is_empty() {
                 return Err(Failure::usage(format!("cannot release legal hold {name}: it does not exist"))

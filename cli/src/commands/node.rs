@@ -28,7 +28,7 @@ pub async fn run(context: &Context, command: Node) -> Result<(), Failure> {
 async fn ok_to_stop(context: &Context, client: &Client, node: &str, wait: Duration) -> Result<(), Failure> {
     let layout = client.layout().await?;
     let name = &resolve::cluster::node(&layout, node)?.name;
-    client.ok_to_stop(name, wait, |why| remark(format!("not yet safe to stop: {why}"))).await?;
+    client.admin().ok_to_stop(name, wait, |why| remark(format!("not yet safe to stop: {why}"))).await?;
     let value = json!({"node": name.as_str(), "ok_to_stop": true});
     context.out.either(&value, || format!("It is safe to stop {name}. Do not stop another node until it is back."));
     Ok(())

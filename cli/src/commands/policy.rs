@@ -111,7 +111,7 @@ async fn try_rules(context: &Context, client: &Client, tenant: &v1::TenantPolicy
             (*count, *first, *last) = (*count + 1, date.until_millis.min(*first), date.until_millis.max(*last));
         }
     };
-    client.explain_retention(asked, count).await?;
+    client.governance().explain_retention(asked, count).await?;
     bar.finish_and_clear();
     let all = bar.position();
     context.out.either(&json!({"tenant": tenant.name, "studies": all}), || {

@@ -23,7 +23,7 @@ pub async fn run(context: &Context, command: Profile) -> Result<(), Failure> {
             Ok(())
         }
         Profile::Set { profile, default } => {
-            client.set_profile(profile.0, default).await?;
+            client.admin().set_profile(profile.0, default).await?;
             context.out.either(&json!({"done": true}), || "Saved the profile. It applies to new writes.".to_owned());
             Ok(())
         }
@@ -39,7 +39,7 @@ pub async fn set_study_profile(context: &Context, study: Uid, profile: Option<Pr
         let text = format!("profile {unknown} does not exist");
         return Err(Failure::usage(text).hint(format!("available profiles: {}", names.join(", "))));
     }
-    client.set_study_profile(study.clone(), profile.clone()).await?;
+    client.admin().set_study_profile(study.clone(), profile.clone()).await?;
     let value = json!({"study": study.as_str(), "profile": profile.as_ref().map(|name| name.as_str())});
     context.out.either(&value, || match profile {
         Some(name) => format!("Assigned profile {name} to study {study}. It will be re-encoded in the background."),

@@ -41,7 +41,7 @@ pub async fn run(context: &Context, command: Receipt) -> Result<(), Failure> {
             let key = parse_key(&object, &client.config().tenant)?;
             let sealed = client.lookup(&key, number.map(VersionNumber)).await?;
             check_replaceable(&out)?;
-            let (receipt, signed) = client.receipt(&sealed).await?;
+            let (receipt, signed) = client.verification().issue_receipt(&sealed).await?;
             pacsvault_files::write(&out, &signed, FILE_MODE, Taken::Replace)
                 .map_err(|error| Failure::file("write", &out, &error))?;
             let (mut value, out) = (json::receipt(&receipt), path_text(&out));

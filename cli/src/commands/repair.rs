@@ -17,13 +17,13 @@ pub async fn run(context: &Context, command: Repair) -> Result<(), Failure> {
     let client = context.connect()?;
     match command {
         Repair::Status => {
-            let health = retry::during_election(async || client.health().await).await?;
+            let health = retry::during_election(async || client.admin().health().await).await?;
             let layout = client.layout().await.ok();
             context.out.either(&json::health(&health, layout.as_deref()), || words(&health));
             Ok(())
         }
         Repair::Retry => {
-            client.retry_quarantined().await?;
+            client.admin().retry_quarantined().await?;
             context.out.either(&json!({"retried": true}), || {
                 "Retrying the repair of all quarantined stripes. Follow the progress with `pacsvault repair status`."
                     .to_owned()

@@ -23,7 +23,7 @@ pub async fn run(context: &Context, command: Retention) -> Result<(), Failure> {
     let tenant = client.config().tenant.to_string();
     let (name, rule, yes) = match command {
         Retention::List => {
-            let tenants = client.overview().await?.policy.unwrap_or_default().tenants;
+            let tenants = client.governance().overview().await?.policy.unwrap_or_default().tenants;
             let rules = tenants.iter().filter(|own| own.name == tenant).flat_map(|own| &own.retention_rules);
             show(
                 context.out,
@@ -53,7 +53,7 @@ async fn expire(context: &Context, client: &Client, yes: bool) -> Result<(), Fai
     let note = |one: v1::RetentionStatus| {
         expired.extend(Some(one).filter(|one| one.retention_reason.is_empty() && !one.dates.is_empty()))
     };
-    client.explain_retention(about(&client.config().tenant), note).await?;
+    client.governance().explain_retention(about(&client.config().tenant), note).await?;
     show(
         context.out,
         &["study", "objects"],

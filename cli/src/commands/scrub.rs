@@ -61,10 +61,10 @@ async fn scrub(context: &Context, args: &Scrub) -> Result<(), Failure> {
         before.extend(volumes_of(&client, one).await?);
         let target = target_of(one.node);
         if one.volumes.is_empty() {
-            client.start_scrub(&target, None).await?;
+            client.admin().start_scrub(&target, None).await?;
         }
         for volume in &one.volumes {
-            client.start_scrub(&target, Some(*volume)).await?;
+            client.admin().start_scrub(&target, Some(*volume)).await?;
         }
     }
     let shards: u64 = before.values().map(|volume| volume.shards).sum();
@@ -185,7 +185,7 @@ async fn wait(
 /// Ages of verification, as the nodes tell them.
 async fn status(context: &Context) -> Result<(), Failure> {
     let client = context.connect()?;
-    let (layout, view) = (client.layout().await?, client.status().await);
+    let (layout, view) = (client.layout().await?, client.admin().status().await);
     let now = wall_now().0;
     let mut rows = Vec::new();
     for (node, volume) in view.nodes.iter().flat_map(|node| {

@@ -147,7 +147,7 @@ async fn revoke(client: &Client, out: Out, ids: &[String], study: Option<Uid>) -
         remark("No active share links found.");
     }
     for one in shares {
-        client.execute(&[Govern::Unshare(extent(client, &one.scope)?, one.id.clone()).into()]).await?;
+        client.governance().execute(&[Govern::Unshare(extent(client, &one.scope)?, one.id.clone()).into()]).await?;
         out.either(&json!({"id": one.id, "study": one.scope, "done": true}), || {
             format!("Revoked share link {} (study {}, recipient {}).", one.id, one.scope, one.recipient)
         });

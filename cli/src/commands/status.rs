@@ -59,13 +59,13 @@ pub async fn run(context: &Context, args: Status) -> Result<(), Failure> {
 async fn look(client: &Client) -> Look {
     // As long as for the nodes' own words: a screen that is redrawn must not wait for one who is away.
     let health = async {
-        let asked = tokio::time::timeout(ANSWER_WITHIN * 2, client.health()).await;
+        let asked = tokio::time::timeout(ANSWER_WITHIN * 2, client.admin().health()).await;
         asked.unwrap_or_else(|_| {
             Err(RequestError::new(Class::Retry, ErrorCode::Unavailable, "timed out waiting for the health report"))
         })
     };
-    let way_back = tokio::time::timeout(ANSWER_WITHIN * 2, client.protection_status());
-    let (view, health, way_back) = tokio::join!(client.status(), health, way_back);
+    let way_back = tokio::time::timeout(ANSWER_WITHIN * 2, client.reports().protection_status());
+    let (view, health, way_back) = tokio::join!(client.admin().status(), health, way_back);
     Look { view, health, way_back: way_back.ok().and_then(Result::ok) }
 }
 

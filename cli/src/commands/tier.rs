@@ -128,12 +128,12 @@ async fn not_hot(client: &Client) -> Result<Vec<v1::RetentionStatus>, Failure> {
             });
         }
     };
-    client.explain_retention(about(&client.config().tenant), keep).await?;
+    client.governance().explain_retention(about(&client.config().tenant), keep).await?;
     Ok(all)
 }
 
 async fn summary(out: Out, client: &Client) -> Result<(), Failure> {
-    let (overview, tenant) = (client.overview().await?, client.config().tenant.as_str());
+    let (overview, tenant) = (client.governance().overview().await?, client.config().tenant.as_str());
     let own =
         overview.policy.unwrap_or_default().tenants.into_iter().find(|own| own.name == tenant).unwrap_or_default();
     let profile = own.cold_profile.unwrap_or(client.layout().await?.default_profile.to_string());
@@ -223,7 +223,7 @@ async fn send(out: Out, client: &Client, studies: &[Extent], step: Step, wait: b
     let (way, end) = if step == Step::Freeze { (State::Cooling, State::Cold) } else { (State::Recalling, State::Hot) };
     let bar = out.count_bar(studies.len() as u64);
     for study in studies {
-        client.execute(&[Govern::Tier(study.clone(), step.clone()).into()]).await?;
+        client.governance().execute(&[Govern::Tier(study.clone(), step.clone()).into()]).await?;
         bar.inc(1);
     }
     if !wait {

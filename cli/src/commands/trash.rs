@@ -62,7 +62,7 @@ pub async fn run(context: &Context, command: Trash) -> Result<(), Failure> {
                 max_trash_bytes: trash_bytes_max,
                 trash_retention_s: window_s,
                 ..
-            } = client.overview().await?;
+            } = client.governance().overview().await?;
             let value =
                 json!({"summary": {"bytes": trash_bytes, "max_bytes": trash_bytes_max, "retention_s": window_s}});
             let bound = if trash_bytes_max == 0 {
@@ -96,7 +96,7 @@ pub async fn run(context: &Context, command: Trash) -> Result<(), Failure> {
             let commands = for_all(&client, &all, Govern::Restore)?;
             // One by one, so that writes come between them.
             for one in out.count_bar(commands.len() as u64).wrap_iter(commands.chunks(1)) {
-                client.execute(one).await?;
+                client.governance().execute(one).await?;
             }
             done(out, format!("\nRestored {}.", versions(&all)))
         }
@@ -111,12 +111,12 @@ pub async fn run(context: &Context, command: Trash) -> Result<(), Failure> {
             done(out, format!("\nPermanently deleted {}.", versions(&all)))
         }
         Trash::Resume => {
-            let state = if client.overview().await?.deletions_suspended {
+            let state = if client.governance().overview().await?.deletions_suspended {
                 "are allowed again."
             } else {
                 "were not suspended. Use --tenant to select a different tenant."
             };
-            client.execute(&[Govern::Resume(client.config().tenant.clone()).into()]).await?;
+            client.governance().execute(&[Govern::Resume(client.config().tenant.clone()).into()]).await?;
             done(out, format!("Deletions in tenant {} {state}", client.config().tenant))
         }
     }

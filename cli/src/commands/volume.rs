@@ -31,7 +31,7 @@ pub async fn run(context: &Context, command: Volume) -> Result<(), Failure> {
 
 /// Takes a volume out of service.
 async fn fence(context: &Context, client: &Client, volume: VolumeId) -> Result<(), Failure> {
-    client.fence_volume(volume).await?;
+    client.admin().fence_volume(volume).await?;
     let text = "Fenced the volume. Its shards are being moved to other volumes. Repair may still read from the disk, \
                 so keep it attached until `pacsvault repair status` shows that repair is idle and nothing is waiting.";
     done(context.out, text)
@@ -43,13 +43,13 @@ async fn unfence(context: &Context, client: &Client, volume: VolumeId) -> Result
         let volumes = view.nodes.iter().filter_map(|node| node.answer.as_ref().ok()).flat_map(|status| &status.volumes);
         volumes.filter(|one| one.volume == volume).map(|one| one.reason.clone()).next()
     };
-    if said(&client.status().await).is_none() {
+    if said(&client.admin().status().await).is_none() {
         let text = format!("cannot unfence volume {volume}: no reachable node serves it");
         return Err(
             Failure::failed(ErrorCode::UnknownVolume, text).hint("mount its disk and start its node, then try again")
         );
     }
-    client.unfence_volume(volume).await?;
+    client.admin().unfence_volume(volume).await?;
     let began = std::time::Instant::now();
     while began.elapsed() < RETURN_WITHIN {
         let layout = client.coordinator().ask(Freshness::Linearizable).await?;
@@ -62,7 +62,7 @@ async fn unfence(context: &Context, client: &Client, volume: VolumeId) -> Result
             }
             // Its node has found out what it had to say.
             Some(VolumeState::Fenced) => {
-                let why = said(&client.status().await).unwrap_or_default();
+                let why = said(&client.admin().status().await).unwrap_or_default();
                 let text = format!("volume {volume} was fenced again by its node: {why}");
                 let hint =
                     "restart the node so that it reopens the volume; if the volume fails again, replace its disk";

@@ -176,7 +176,7 @@ impl<'a> Forwarder<'a> {
         let (mut sent, mut signed) = (VecDeque::new(), None::<Instant>);
         loop {
             asked.size = None;
-            let (before, page) = (asked.from, self.client.audit_page(&mut asked).await?);
+            let (before, page) = (asked.from, self.client.audit_log().read_page(&mut asked).await?);
             let mut frames = page.lines.iter().map(|line| self.framed(line)).collect::<Sent<String>>()?;
             if !page.checkpoint.is_empty() && signed.is_none_or(|then| then.elapsed() >= CHECKPOINT_EVERY) {
                 frames += &self.frame(NOTICE, &time_text(wall_now().0), "checkpoint", &page.checkpoint);
@@ -201,7 +201,7 @@ impl<'a> Forwarder<'a> {
         let (mut stream, mut asked, mut count) =
             (self.connect().await?, ReadAuditLogRequest { from, ..self.options.records.clone() }, 0);
         while asked.size != Some(asked.from) {
-            for line in self.client.audit_page(&mut asked).await?.lines {
+            for line in self.client.audit_log().read_page(&mut asked).await?.lines {
                 let number = parse_record(&line.line)?.number;
                 if there.get(&(number / 64)).is_none_or(|bits| bits >> (number % 64) & 1 == 0) {
                     send(&mut stream, &self.framed(&line)?).await?;

@@ -198,8 +198,10 @@ fn node_of(asked: &AdmissionRequest) -> Option<NodeName> {
 }
 
 async fn leave(client: &Client, node: &NodeName) -> Result<(), RequestError> {
-    match client.ok_to_stop(node, Duration::ZERO, |_| {}).await {
-        Err(fault) if fault.code != ErrorCode::UnsafeToStop => client.ok_to_stop(node, ELECTION_WITHIN, |_| {}).await,
+    match client.admin().ok_to_stop(node, Duration::ZERO, |_| {}).await {
+        Err(fault) if fault.code != ErrorCode::UnsafeToStop => {
+            client.admin().ok_to_stop(node, ELECTION_WITHIN, |_| {}).await
+        }
         answered => answered,
     }
 }

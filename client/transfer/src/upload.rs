@@ -440,7 +440,7 @@ impl Run<'_> {
                 Turn::Last => return None,
             }
         }
-        let (receipt, signed) = self.client.receipt(&sealed).await.ok()?;
+        let (receipt, signed) = self.client.verification().issue_receipt(&sealed).await.ok()?;
         let layout = self.client.layout().await.ok()?;
         let profile = self.options.profile.as_ref().unwrap_or(&layout.default_profile);
         let promised = &layout.profiles.get(profile)?.durability_target;

@@ -124,7 +124,7 @@ pub async fn placement(
         }
     }
     let receipt = match &last {
-        Some(sealed) => Some(client.receipt(sealed).await?.0),
+        Some(sealed) => Some(client.verification().issue_receipt(sealed).await?.0),
         None => return Err(Failure::new(StatusCode::NOT_FOUND, "the study has no stored instances")),
     };
     let receipt = receipt.map(|receipt| {

@@ -14,7 +14,7 @@ use super::{context::RequestContext, error::IntoS3Result};
 
 /// Returns the current record of a bucket. The `studies` bucket always exists.
 pub async fn get(context: &RequestContext, bucket: &str) -> S3Result<v1::BucketRecord> {
-    let found = context.client().bucket(&context.scope(bucket)?).await.into_s3()?;
+    let found = context.client().buckets().get(&context.scope(bucket)?).await.into_s3()?;
     let studies = || (bucket == STUDIES).then(|| v1::BucketRecord { name: STUDIES.to_owned(), ..Default::default() });
     studies().or(found).ok_or_else(|| s3_error!(NoSuchBucket))
 }
@@ -24,7 +24,8 @@ pub async fn get(context: &RequestContext, bucket: &str) -> S3Result<v1::BucketR
 pub async fn get_for_write(context: &RequestContext, bucket: &str) -> S3Result<v1::BucketRecord> {
     context
         .client()
-        .bucket_for_write(&context.writable_scope(bucket)?)
+        .buckets()
+        .get_for_write(&context.writable_scope(bucket)?)
         .await
         .into_s3()?
         .ok_or_else(|| s3_error!(NoSuchBucket))
@@ -32,7 +33,7 @@ pub async fn get_for_write(context: &RequestContext, bucket: &str) -> S3Result<v
 
 /// Applies a change to a bucket. Fails with `unmet` if the state of the bucket does not allow the change.
 pub async fn update(context: &RequestContext, bucket: &str, kind: Kind, unmet: S3ErrorCode) -> S3Result<()> {
-    match context.client().change_bucket(&context.writable_scope(bucket)?, kind).await {
+    match context.client().buckets().update(&context.writable_scope(bucket)?, kind).await {
         Err(fault) if fault.code == ErrorCode::PreconditionFailed => Err(S3Error::with_message(unmet, fault.message)),
         changed => changed.map(drop).or_missing(S3ErrorCode::NoSuchBucket),
     }

@@ -24,7 +24,7 @@ pub async fn list_buckets(
     input: dto::ListBucketsInput,
     region: &str,
 ) -> S3Result<dto::ListBucketsOutput> {
-    let mut all = context.client().buckets(&context.tenant).await.into_s3()?;
+    let mut all = context.client().buckets().list(&context.tenant).await.into_s3()?;
     all.retain(|bucket| bucket.name != STUDIES);
     if context.grants().any(|grant| grant.bucket == STUDIES) {
         all.push(v1::BucketRecord { name: STUDIES.to_owned(), ..Default::default() });

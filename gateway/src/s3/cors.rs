@@ -68,7 +68,7 @@ impl CorsRequest {
             (None, Some(id)) => access_keys.find(id).await?.tenant.clone(),
             (None, None) => client.config().tenant.clone(),
         };
-        let bucket = client.bucket(&Extent::of_bucket(&tenant, self.bucket.clone())).await.into_s3()?;
+        let bucket = client.buckets().get(&Extent::of_bucket(&tenant, self.bucket.clone())).await.into_s3()?;
         let all: Option<dto::CORSConfiguration> = setting(&bucket.unwrap_or_default(), CORS)?;
         Ok(all.unwrap_or_default().cors_rules.iter().find_map(|rule| self.by(rule)))
     }

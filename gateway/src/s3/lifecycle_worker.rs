@@ -74,7 +74,7 @@ pub async fn run(gateway: Arc<Gateway>, every: Duration) {
         for tenant in counted(tenants).map(|reply| reply.tenants).unwrap_or_default() {
             let Ok(tenant) = tenant.parse::<Tenant>() else { continue };
             let context = RequestContext::internal(gateway.client.clone(), tenant);
-            for bucket in counted(gateway.client.buckets(&context.tenant).await.into_s3()).unwrap_or_default() {
+            for bucket in counted(gateway.client.buckets().list(&context.tenant).await.into_s3()).unwrap_or_default() {
                 if bucket.settings.iter().any(|setting| setting.name == LIFECYCLE) {
                     counted(apply_rules(&context, &bucket.name).await);
                 }
@@ -124,7 +124,8 @@ async fn apply_rules(context: &RequestContext, bucket: &str) -> S3Result<()> {
         if rules.iter().all(|(rule, _)| rule.expiration.is_none() && rule.noncurrent_version_expiration.is_none()) {
             return Ok(());
         }
-        let page = context.client().list_objects(asked.clone()).await.or_missing(S3ErrorCode::NoSuchBucket)?;
+        let page =
+            context.client().buckets().list_objects(asked.clone()).await.or_missing(S3ErrorCode::NoSuchBucket)?;
         asked.page_token = page.next_page_token;
         let listed = page.versions.into_iter().map(Some).chain(asked.page_token.is_empty().then_some(None));
         let mut due = Vec::new();

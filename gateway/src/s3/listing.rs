@@ -131,7 +131,8 @@ async fn read_page(context: &RequestContext, query: ListQuery<'_>) -> S3Result<P
     loop {
         // One more tells whether there is more.
         asked.page_size = signed((rows_max + 1 - page.len()) as u64);
-        let more = context.client().list_objects(asked.clone()).await.or_missing(S3ErrorCode::NoSuchBucket)?;
+        let more =
+            context.client().buckets().list_objects(asked.clone()).await.or_missing(S3ErrorCode::NoSuchBucket)?;
         page.versions.extend(more.versions.into_iter().map(|it| (name_of(&it.stored).to_owned(), it)));
         page.prefixes.extend(more.prefixes);
         asked.page_token = more.next_page_token;

@@ -229,7 +229,8 @@ async fn stored_parts(
     let after = Some(v1::VersionName { name: format!("{prefix}{:05}", after.clamp(0, 99_999)), version: 0 });
     let mut asked = v1::ListObjectsRequest { scope: extent, prefix, after, ..Default::default() };
     loop {
-        let page = context.client().list_objects(asked.clone()).await.or_missing(S3ErrorCode::NoSuchBucket)?;
+        let page =
+            context.client().buckets().list_objects(asked.clone()).await.or_missing(S3ErrorCode::NoSuchBucket)?;
         let numbered =
             |sealed: CommittedVersion| Some((name_of(&sealed).strip_prefix(&asked.prefix)?.parse().ok()?, sealed));
         parts.extend(page.versions.into_iter().filter_map(|part| numbered(part.stored)));

@@ -45,7 +45,8 @@ pub async fn list(
     let (extent, prefix, mut all) = (context.scope(bucket)?.to_string(), name.to_owned(), Vec::new());
     let mut asked = v1::ListObjectsRequest { scope: extent, prefix, versions: true, exact: true, ..Default::default() };
     loop {
-        let page = context.client().list_objects(asked.clone()).await.or_missing(S3ErrorCode::NoSuchBucket)?;
+        let page =
+            context.client().buckets().list_objects(asked.clone()).await.or_missing(S3ErrorCode::NoSuchBucket)?;
         all.extend(page.versions.into_iter().filter(|version| wanted(&version.stored)));
         asked.page_token = page.next_page_token;
         if asked.page_token.is_empty() || all.len() >= most {
@@ -108,6 +109,6 @@ pub async fn update_settings(
 ) -> S3Result<Option<String>> {
     let of = Some(v1::VersionName { name: name_of(sealed).to_owned(), version: sealed.version.0 });
     let amend = Kind::UpdateVersion(v1::UpdateVersion { version: of, kind: Some(kind), bypass_governance: bypass });
-    context.client().change_bucket(&context.writable_scope(bucket)?, amend).await.into_s3()?;
+    context.client().buckets().update(&context.writable_scope(bucket)?, amend).await.into_s3()?;
     Ok(Some(version_id(sealed)).filter(|id| id != "null"))
 }

@@ -112,7 +112,7 @@ async fn shards_of(client: &Client, key: &str, version: u32) -> Result<u64, Stri
     let told = |fault| format!("{key} version {version}: {fault}");
     let found = client.lookup(&name, Some(VersionNumber(version))).await.map_err(told)?;
     let mut proven = 0;
-    for check in client.verify(&found).await.map_err(told)? {
+    for check in client.verification().verify_by_transfer(&found).await.map_err(told)? {
         match &check.finding {
             ShardFinding::Proven => proven += 1,
             ShardFinding::Missing => {}

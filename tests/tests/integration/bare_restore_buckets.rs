@@ -45,7 +45,7 @@ fn operator(bed: &TestCluster) -> anyhow::Result<Client> {
 }
 
 async fn change(client: &Client, bucket: &str, kind: Kind) -> anyhow::Result<()> {
-    Ok(client.change_bucket(&bucket.parse()?, kind).await.map(drop)?)
+    Ok(client.buckets().update(&bucket.parse()?, kind).await.map(drop)?)
 }
 
 fn version(name: &str, version: u32) -> v1::VersionName {
@@ -66,15 +66,17 @@ pub fn fill(bed: &TestCluster) -> anyhow::Result<()> {
         anyhow::Ok(gateway.coordinator().put(header, content.into()).await?)
     };
     bed.runtime.block_on(async {
-        let mut policy = operator.overview().await?.policy.context("a policy")?;
+        let mut policy = operator.governance().overview().await?.policy.context("a policy")?;
         let roles = ["reader", "writer", "curator", "operator"].map(str::to_owned).to_vec();
         let (to, tenant) = ("gateway/demo".into(), "pacs".into());
         policy.grants.push(v1::Grant { subject: to, tenant, roles: roles[..3].to_vec(), unattended: true });
-        let (grants, encrypted_secret) =
-            (vec![v1::BucketGrant { bucket: "*".into(), roles }], operator.encrypt_secret("AKID", SECRET).await?);
+        let (grants, encrypted_secret) = (
+            vec![v1::BucketGrant { bucket: "*".into(), roles }],
+            operator.buckets().encrypt_secret("AKID", SECRET).await?,
+        );
         let (name, id, tenant) = ("archive".into(), "AKID".into(), "pacs".into());
         policy.access_keys.push(v1::AccessKey { name, id, encrypted_secret, tenant, grants });
-        operator.execute(&[Govern::SetPolicy(policy.try_into()?).into()]).await?;
+        operator.governance().execute(&[Govern::SetPolicy(policy.try_into()?).into()]).await?;
         let own = gateway.call(v1::GetOverviewRequest { tenant: "main".into(), full_policy: false }).await?.policy;
         ensure!(own.is_some_and(|policy| policy.access_keys.is_empty()), "a curator is told the key pairs");
 
@@ -114,7 +116,7 @@ pub fn fill(bed: &TestCluster) -> anyhow::Result<()> {
         let then = GetQuery { freshness: Freshness::AsOf(first.time), ..GetQuery::whole(first.key()) };
         ensure!(backup.get(then.clone()).await.is_err(), "a backup reads the past");
         backup.get(GetQuery { version: Some(first.version), ..then }).await?;
-        operator.execute(&[Govern::Revert(first.key(), Point::Version(VersionNumber(1))).into()]).await?;
+        operator.governance().execute(&[Govern::Revert(first.key(), Point::Version(VersionNumber(1))).into()]).await?;
 
         let tags = gateway.coordinator().keyring()?.seal_text(&first.commit.key.tenant, "ward=7");
         let retention = v1::RetainUntil { until_millis: FAR_MILLIS, compliance: false };
@@ -137,8 +139,9 @@ pub fn look(bed: &TestCluster) -> anyhow::Result<Look> {
     let one = |bucket: &str| {
         let extent: Extent = bucket.parse()?;
         let asked = v1::ListObjectsRequest { scope: bucket.to_owned(), versions: true, ..Default::default() };
-        let record = bed.runtime.block_on(client.bucket(&extent))?.with_context(|| format!("{bucket} is missing"))?;
-        let versions = bed.runtime.block_on(client.list_objects(asked))?.versions;
+        let record =
+            bed.runtime.block_on(client.buckets().get(&extent))?.with_context(|| format!("{bucket} is missing"))?;
+        let versions = bed.runtime.block_on(client.buckets().list_objects(asked))?.versions;
         Ok((record, versions.into_iter().map(|one| (one.stored, one.is_current)).collect()))
     };
     [LOCKED, PLAIN, EMPTY].into_iter().map(one).collect()

@@ -233,7 +233,7 @@ fn a_bucket_with_markers_and_locks(scene: &Scene) -> anyhow::Result<()> {
     scene.bed.runtime.block_on(async {
         let lock = Kind::Lock(v1::ObjectLock { compliance: true, days: 30, years: 0 });
         for change in [Kind::Create(true), lock, Kind::BeginUpload(upload.clone())] {
-            client.change_bucket(&bucket, change).await?;
+            client.buckets().update(&bucket, change).await?;
         }
         for (name, media_type, content, terms, upload) in [
             ("kept", "text/plain", "kept", Some(held), None),
@@ -290,7 +290,7 @@ fn key_pairs(scene: &Scene) -> anyhow::Result<()> {
         anyhow::ensure!(told.contains(text(&made, "access_key_id")?) && !told.contains(secret), "{line}: {told}");
     }
     let client = scene.bed.client(true)?;
-    let seen = scene.bed.runtime.block_on(client.overview())?.policy.context("a policy")?;
+    let seen = scene.bed.runtime.block_on(client.governance().overview())?.policy.context("a policy")?;
     anyhow::ensure!(seen.access_keys.is_empty(), "a curator is told of key pairs");
     let renewed: Value = serde_json::from_str(&run("access-key rotate pacs --json")?)?;
     assert_eq!(renewed["access_key_id"], made["access_key_id"]);

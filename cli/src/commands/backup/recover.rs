@@ -155,7 +155,7 @@ async fn plan_whole(client: &Client, snapshot: Arc<dyn Snapshot>, args: &Recover
 /// The studies and buckets of `--study`. Warns of those that were erased.
 async fn named(copier: &Copier<'_>, names: &[String]) -> Result<Vec<Extent>, Failure> {
     let client = copier.client;
-    if client.overview().await?.recovery.is_some_and(|it| !it.ended) {
+    if client.governance().overview().await?.recovery.is_some_and(|it| !it.ended) {
         return Err(Failure::failed(
             ErrorCode::RecoveryIncomplete,
             "cannot recover individual studies or buckets: a disaster recovery is in progress",
@@ -188,7 +188,7 @@ async fn erased(client: &Client, study: &Extent) -> Result<Option<String>, Failu
     let (mut asked, mut time) =
         (v1::ReadAuditLogRequest { scope: study.to_string(), ..v1::ReadAuditLogRequest::default() }, None);
     while asked.size != Some(asked.from) {
-        for told in client.audit_page(&mut asked).await?.lines {
+        for told in client.audit_log().read_page(&mut asked).await?.lines {
             let it = parse_record(&told.line)?;
             time = (it.action == "erase" && !it.refused).then_some(it.time).or(time);
         }

@@ -14,7 +14,7 @@ use crate::{
 
 pub async fn run(context: &Context, command: Reports) -> Result<(), Failure> {
     let client = context.connect()?;
-    let records = client.overview().await?.reports;
+    let records = client.governance().overview().await?.reports;
     let Reports::Retire { name } = command else {
         let fields = ["kind", "name", "state", "last_success", "due", "reported_by", "detail"];
         show(context.out, &fields, records.iter().map(|record| way_back::record(record, wall_now())));
@@ -30,7 +30,7 @@ pub async fn run(context: &Context, command: Reports) -> Result<(), Failure> {
         return Err(failure.hint("run `pacsvault backup status` to list the repositories"));
     }
     for last in meant {
-        client.submit_report(v1::JobReport { retired: true, ..last }).await?;
+        client.reports().submit(v1::JobReport { retired: true, ..last }).await?;
     }
     done(context.out, format!("Stopped monitoring backup repository {name}. The repository itself was not modified."))
 }

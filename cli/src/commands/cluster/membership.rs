@@ -93,7 +93,7 @@ async fn member(
 async fn transfer(context: &Context, client: &Client, node: &str) -> Result<(), Failure> {
     let layout = client.layout().await?;
     let found = resolve::cluster::node(&layout, node)?;
-    let status = client.status().await;
+    let status = client.admin().status().await;
     // Only the leader can hand leadership over; whoever else is asked may not know where it is.
     let leader = status.nodes.iter().find(|view| view.name.is_some() && view.name == status.leader);
     let request = TransferLeader { to: found.id };

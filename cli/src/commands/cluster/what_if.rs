@@ -54,7 +54,7 @@ pub async fn run(context: &Context, args: args::WhatIf) -> Result<(), Failure> {
             .map(|it| Ok(resolve::cluster::volume(&layout, it)?.id))
             .collect::<Result<_, Failure>>()?,
     };
-    let answer = retry::during_election(async || client.what_if(loss.clone()).await).await?;
+    let answer = retry::during_election(async || client.admin().what_if(loss.clone()).await).await?;
     context.out.either(&json::what_if(&answer, &layout), || words(&answer, &layout));
     conclude(&answer)
 }

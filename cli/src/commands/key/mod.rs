@@ -66,7 +66,7 @@ async fn status(context: &Context, path: &Path) -> Result<(), Failure> {
     let Guarded { keyring, provider } = load(path)?;
     // Without a cluster there is still something to tell.
     let in_use = match context.connect() {
-        Ok(client) => client.keys_in_use().await.map_err(Failure::from),
+        Ok(client) => client.admin().keys_in_use().await.map_err(Failure::from),
         Err(failure) => Err(failure),
     };
     let in_use = in_use
@@ -120,7 +120,7 @@ async fn status(context: &Context, path: &Path) -> Result<(), Failure> {
 /// For clusters none of whose nodes has keys: those that have do it by themselves.
 async fn rewrap(context: &Context) -> Result<(), Failure> {
     let client = context.connect()?;
-    let bar = context.out.count_bar(client.keys_in_use().await?.values().sum());
+    let bar = context.out.count_bar(client.admin().keys_in_use().await?.values().sum());
     let count = client.coordinator().rewrap(&|found| bar.inc(found)).await?;
     bar.finish_and_clear();
     context.out.either(&json!({"rewrapped": count}), || {
@@ -156,7 +156,7 @@ async fn retire(context: &Context, path: &Path) -> Result<(), Failure> {
     let present = keyring.present(wall_now());
     // It looks at everything, also at what instances share.
     let outdated = client.coordinator().rewrap(&|_| ()).await?;
-    if outdated > 0 || client.keys_in_use().await?.keys().any(|number| *number < present) {
+    if outdated > 0 || client.admin().keys_in_use().await?.keys().any(|number| *number < present) {
         let hint =
             "distribute the current keyring.toml to all nodes, gateways and clients, then run this command again";
         return Err(

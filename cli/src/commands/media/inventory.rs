@@ -24,7 +24,7 @@ use crate::{
 
 pub(super) async fn list(context: &Context, study: Option<Uid>) -> Result<(), Failure> {
     let client = context.connect()?;
-    let records = client.overview().await?.reports;
+    let records = client.governance().overview().await?.reports;
     let mut only = None;
     if let Some(study) = study {
         let all = history(context, &client, Extent::of_study(&client.config().tenant, study).to_string()).await?;
@@ -62,7 +62,7 @@ pub(super) async fn list(context: &Context, study: Option<Uid>) -> Result<(), Fa
 
 pub(super) async fn retire(context: &Context, name: &str, yes: bool) -> Result<(), Failure> {
     let client = context.connect()?;
-    let records = client.overview().await?.reports;
+    let records = client.governance().overview().await?.reports;
     let Some((record, last)) = register::find(&records, name) else {
         let failure = Failure::failed(ErrorCode::NotFound, format!("medium {name} is not in the inventory"));
         return Err(failure.hint("run `pacsvault media list` to see the inventory"));
@@ -75,7 +75,7 @@ pub(super) async fn retire(context: &Context, name: &str, yes: bool) -> Result<(
         ));
         return dry_run(context.out);
     }
-    client.submit_report(register::retired(name)).await?;
+    client.reports().submit(register::retired(name)).await?;
     done(context.out, format!("Retired medium {name}. The medium itself was not erased, and it is not encrypted."))
 }
 
@@ -102,7 +102,7 @@ pub(super) async fn verify(context: &Context, args: Verify) -> Result<(), Failur
         Err(error) => {
             if let Some(((client, _), label)) = &own
                 && let Some((_, last)) = register::find(records, &label.name)
-                && let Err(fault) = client.submit_report(register::failed(last, &error)).await
+                && let Err(fault) = client.reports().submit(register::failed(last, &error)).await
             {
                 remark(format!("warning: cannot record the failure in the media inventory: {fault}"));
             }
@@ -143,6 +143,6 @@ pub(super) async fn verify(context: &Context, args: Verify) -> Result<(), Failur
 
 async fn reach(context: &Context) -> Result<(Client, Vec<v1::JobReportRecord>), Failure> {
     let client = context.connect()?;
-    let records = client.overview().await?.reports;
+    let records = client.governance().overview().await?.reports;
     Ok((client, records))
 }

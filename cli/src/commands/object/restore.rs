@@ -109,7 +109,7 @@ impl Walk<'_> {
             (None, _, Some(study))
                 if !self.past.list_instances(&key.tenant, Scope::Study(study.clone())).await?.is_empty() =>
             {
-                let present = self.client.correction(&key.tenant, study).await?;
+                let present = self.client.corrections().current(&key.tenant, study).await?;
                 let counts = present.is_some_and(|it| !corrected_attributes(&it).is_empty());
                 return Ok(counts.then_some(Change::Corrected));
             }
@@ -194,7 +194,7 @@ async fn of_patient_then(client: &Client, past: &Client, patient: &str) -> Resul
         now => now,
     };
     let id = patient.rsplit_once('@').map_or(patient, |(id, _)| id);
-    for row in past.patient_studies(id).await? {
+    for row in past.corrections().patient_studies(id).await? {
         let is_meant = id == patient || patient_label(&row) == patient.trim_end_matches('@');
         for study in row.iter().filter(|attribute| is_meant && attribute.tag == STUDY) {
             all.insert(extent(client, &study.value)?);
@@ -225,7 +225,7 @@ async fn version(context: &Context, args: &Restore, number: VersionNumber) -> Re
         });
         return dry_run(context.out);
     }
-    client.execute(&[Govern::Revert(stored, Point::Version(number)).into()]).await?;
+    client.governance().execute(&[Govern::Revert(stored, Point::Version(number)).into()]).await?;
     done(context.out, format!("Restored {words} as the current version."))
 }
 
@@ -279,14 +279,17 @@ async fn carry_out(
             match (change, key.study()) {
                 (Change::Deleted | Change::Replaced, _) => commands.push(Govern::Revert(key, Point::Time(time)).into()),
                 (Change::Corrected, Some(study)) => {
-                    client.correct(study, Vec::new(), &format!("restored as of {}", time_text(time.0))).await?;
+                    client
+                        .corrections()
+                        .correct(study, Vec::new(), &format!("restored as of {}", time_text(time.0)))
+                        .await?;
                     bar.inc(1);
                 }
                 (Change::Newer, _) if delete_newer => newer.push(key),
                 _ => {}
             }
         }
-        client.execute(&commands).await?;
+        client.governance().execute(&commands).await?;
         bar.inc(commands.len() as u64);
     }
     // Last: holds, retention or a second person may stand in its way, and must not stand in that of the rest.

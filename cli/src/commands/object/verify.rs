@@ -151,7 +151,7 @@ pub async fn run(context: &Context, args: Verify) -> Result<(), Failure> {
     let mut tally = Tally::default();
     let bar = context.out.bytes_bar(found.iter().map(|sealed| sealed.commit.size_bytes).sum());
     for chunk in found.chunks(OBJECTS_AT_ONCE) {
-        for (sealed, checks) in client.verify_objects(chunk).await? {
+        for (sealed, checks) in client.verification().verify_objects(chunk).await? {
             let claims = claims(&sealed, &checks, &layout);
             tally.add(&checks, &claims, &sealed.durability_target);
             for check in &checks {

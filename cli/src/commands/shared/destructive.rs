@@ -18,9 +18,10 @@ use crate::{context::Context, failure::Failure};
 
 /// Carries out destructive commands, or leaves them for a second person.
 pub async fn destroy(context: &Context, client: &Client, commands: &[Command]) -> Result<(), Failure> {
-    match client.execute(commands).await {
+    match client.governance().execute(commands).await {
         Err(fault) if fault.code == ErrorCode::ApprovalRequired => {
-            let digests = Vec::from_iter(client.request_approval(commands).await?.iter().map(ToString::to_string));
+            let digests =
+                Vec::from_iter(client.governance().request_approval(commands).await?.iter().map(ToString::to_string));
             for digest in &digests {
                 context.out.either(&json!({"request": digest}), || format!("Created approval request {digest}"));
             }

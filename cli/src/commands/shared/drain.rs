@@ -42,7 +42,7 @@ pub async fn drain(context: &Context, args: Drain) -> Result<(), Failure> {
     let client = context.connect()?;
     let layout = client.layout().await?;
     let (target, name) = resolve::cluster::target(&layout, &args.target)?;
-    let plan = retry::during_election(async || client.drain_plan(target).await).await?;
+    let plan = retry::during_election(async || client.admin().drain_plan(target).await).await?;
     context.out.either(&plan_value(&plan, &name), || plan_words(&plan, &name, &layout));
     check_safe(&plan, &name)?;
     if args.dry_run {
@@ -51,7 +51,7 @@ pub async fn drain(context: &Context, args: Drain) -> Result<(), Failure> {
     if !args.yes {
         return Err(Failure::usage(format!("draining {name} requires confirmation")).hint("add --yes to confirm"));
     }
-    client.drain(target).await?;
+    client.admin().drain(target).await?;
     let begun = json!({"draining": name});
     if !args.wait {
         let next = "Follow the progress with `pacsvault status --watch`.";
@@ -98,7 +98,7 @@ async fn wait_until_empty(
     // The listener outlives each iteration, because a signal that arrives while there is none is discarded.
     let mut interrupted = std::pin::pin!(tokio::signal::ctrl_c());
     loop {
-        match client.drain_plan(target).await {
+        match client.admin().drain_plan(target).await {
             Ok(plan) if plan.empty => {
                 bar.finish_and_clear();
                 return Ok(began.elapsed());
@@ -140,7 +140,7 @@ fn still_draining(fault: RequestError, next: &str) -> Failure {
 /// For logs: standard error, so that results stay results.
 async fn tell_progress(client: &Client, plan: &DrainPlan) {
     let (left, count) = (size_text(plan.moves.shard_bytes), stripes(plan.moves.stripes));
-    let why = client.health().await.map(|health| health.held_back).unwrap_or_default();
+    let why = client.admin().health().await.map(|health| health.held_back).unwrap_or_default();
     let why = if why.is_empty() { String::new() } else { format!("; waiting: {}", why.join("; ")) };
     remark(format!("note: {left} in {count} left to move{why}"));
 }
@@ -177,7 +177,7 @@ fn plan_value(plan: &DrainPlan, name: &str) -> Value {
 pub async fn undrain(context: &Context, args: Undrain) -> Result<(), Failure> {
     let client = context.connect()?;
     let (target, name) = resolve::cluster::target(&*client.layout().await?, &args.target)?;
-    client.undrain(target).await?;
+    client.admin().undrain(target).await?;
     context.out.either(&json!({"undrained": name}), || {
         format!("Canceled the drain of {name}. It can receive new shards again.")
     });
@@ -192,14 +192,14 @@ pub async fn remove(context: &Context, args: Remove) -> Result<(), Failure> {
     if args.gone && !give_up(context, &client, &layout, node, &args).await? {
         return Ok(());
     }
-    let plan = retry::during_election(async || client.drain_plan(DrainTarget::Node(node.id)).await).await?;
+    let plan = retry::during_election(async || client.admin().drain_plan(DrainTarget::Node(node.id)).await).await?;
     check_empty(&plan, node)?;
     check_safe(&plan, &format!("node {}", node.name))?;
     if !args.yes {
         let text = format!("permanently removing node {} requires confirmation", node.name);
         return Err(Failure::usage(text).hint("add --yes to confirm"));
     }
-    client.remove_node(node.id).await?;
+    client.admin().remove_node(node.id).await?;
     let value = json!({"removed": node.name.as_str(), "node": node.id.0});
     context.out.either(&value, || {
         format!("Removed node {}. Stop its process; its machine and disks can then be reused.", node.name)
@@ -215,13 +215,14 @@ async fn give_up(
     node: &Node,
     args: &Remove,
 ) -> Result<bool, Failure> {
-    let answers = client.status().await.nodes.iter().any(|view| view.id == Some(node.id) && view.answer.is_ok());
+    let answers =
+        client.admin().status().await.nodes.iter().any(|view| view.id == Some(node.id) && view.answer.is_ok());
     check_gone(node, answers)?;
     let loss = Loss { nodes: vec![node.id], ..Loss::default() };
-    let what_if = retry::during_election(async || client.what_if(loss.clone()).await).await?;
+    let what_if = retry::during_election(async || client.admin().what_if(loss.clone()).await).await?;
     check_rebuildable(&what_if, node)?;
     let target = DrainTarget::Node(node.id);
-    let plan = retry::during_election(async || client.drain_plan(target).await).await?;
+    let plan = retry::during_election(async || client.admin().drain_plan(target).await).await?;
     let (bytes, count) = (size_text(plan.moves.shard_bytes), stripes(plan.moves.stripes));
     if !args.yes {
         let text = format!(
@@ -232,7 +233,7 @@ async fn give_up(
     }
     let held = layout.volumes.values().filter(|volume| volume.node == node.id && volume.state != VolumeState::Fenced);
     for volume in held {
-        client.fence_volume(volume.id).await?;
+        client.admin().fence_volume(volume.id).await?;
     }
     let value =
         json!({"declared_lost": node.name.as_str(), "node": node.id.0, "bytes_to_rebuild": plan.moves.shard_bytes});

@@ -18,10 +18,10 @@ const LOOK_EVERY: Duration = Duration::from_secs(2);
 pub async fn prove_erased(context: &Context, client: &Client, studies: &[Extent]) -> Result<(), Failure> {
     let (began, mut is_all_gone) = (Instant::now(), true);
     for study in studies.iter().map(Extent::to_string) {
-        let mut left = client.verify_erasure(&study).await?;
+        let mut left = client.governance().verify_erasure(&study).await?;
         while left.decryptable == 0 && left.shards > 0 && began.elapsed() < SWEPT_WITHIN {
             tokio::time::sleep(LOOK_EVERY).await;
-            left = client.verify_erasure(&study).await?;
+            left = client.governance().verify_erasure(&study).await?;
         }
         let v1::VerifyErasureResponse { records, decryptable: opened, shards, unreachable: unheard, .. } = left;
         if records == 0 {

@@ -15,7 +15,7 @@ pub async fn standings(
     asked: v1::ExplainRetentionRequest,
 ) -> Result<Vec<v1::RetentionStatus>, Failure> {
     let mut all = Vec::new();
-    client.explain_retention(asked, |standing| all.push(standing)).await?;
+    client.governance().explain_retention(asked, |standing| all.push(standing)).await?;
     Ok(all)
 }
 

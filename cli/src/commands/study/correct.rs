@@ -104,7 +104,7 @@ fn show(context: &Context, history: &[CommittedVersion]) {
 /// Corrects a study, or shows what was corrected.
 pub async fn correct(context: &Context, args: Correct) -> Result<(), Failure> {
     let client = context.connect()?;
-    let known = client.corrections(&args.study).await?;
+    let known = client.corrections().history(&args.study).await?;
     let Some(why) = &args.why else {
         if args.terms.is_empty() && args.back_to.is_none() {
             show(context, &known);
@@ -133,7 +133,7 @@ pub async fn correct(context: &Context, args: Correct) -> Result<(), Failure> {
         right.retain(|attribute| attribute.tag != tag);
         right.push(Attribute { tag, value: value.to_owned() });
     }
-    let patients = client.original_patients(&args.study).await?;
+    let patients = client.corrections().original_patients(&args.study).await?;
     if patients.is_empty() {
         return Err(Failure::failed(
             ErrorCode::NotFound,
@@ -144,8 +144,8 @@ pub async fn correct(context: &Context, args: Correct) -> Result<(), Failure> {
         let before = meant(&right).unwrap_or_default();
         mean(&mut right, whose(patients, &before, &args.of)?);
     }
-    client.correct(&args.study, right, why).await?;
-    show(context, &client.corrections(&args.study).await?);
+    client.corrections().correct(&args.study, right, why).await?;
+    show(context, &client.corrections().history(&args.study).await?);
     Ok(())
 }
 
@@ -153,9 +153,9 @@ pub async fn correct(context: &Context, args: Correct) -> Result<(), Failure> {
 pub async fn merge(context: &Context, args: Merge) -> Result<(), Failure> {
     let client = context.connect()?;
     let changed = if args.undo {
-        client.unmerge(&args.from, &args.into).await?.len()
+        client.corrections().unmerge(&args.from, &args.into).await?.len()
     } else {
-        let merged = client.merge(&args.from, &args.into).await?;
+        let merged = client.corrections().merge(&args.from, &args.into).await?;
         if !merged.skipped.is_empty() {
             let left: Vec<&str> = merged.skipped.iter().map(|study| study.as_str()).collect();
             let text = format!(
