@@ -11,6 +11,7 @@ use std::{
     time::Duration,
 };
 
+use pacsvault_authz::dimse::Right;
 use pacsvault_client::{Config as Vault, Settings};
 use pacsvault_model::ids::{ProfileName, Tenant};
 use pacsvault_runtime::environment;
@@ -54,18 +55,6 @@ pub enum Error {
     /// The vault's part does not do.
     #[error(transparent)]
     Vault(#[from] pacsvault_client::config::Error),
-}
-
-/// What a peer may do.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Right {
-    /// Store instances, and ask for commitment.
-    Store,
-    /// Find.
-    Query,
-    /// Have images sent to itself and to other peers.
-    Retrieve,
 }
 
 /// When an instance counts as committed.

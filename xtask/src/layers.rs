@@ -27,17 +27,18 @@ const CRATES: &[Crate] = &[
     // What every program shares.
     Crate { dir: "proto", name: "proto", may_use: &[] },
     Crate { dir: "core/model", name: "model", may_use: &["proto"] },
-    Crate { dir: "core/ports", name: "ports", may_use: &["model"] },
+    Crate { dir: "core/authz", name: "authz", may_use: &["model"] },
+    Crate { dir: "core/ports", name: "ports", may_use: &["model", "authz"] },
     Crate { dir: "core/files", name: "files", may_use: &["ports"] },
     Crate { dir: "core/runtime", name: "runtime", may_use: &["model", "ports"] },
     Crate { dir: "core/keys", name: "keys", may_use: &["model", "ports", "files"] },
-    Crate { dir: "core/security", name: "security", may_use: &["model", "ports", "files"] },
+    Crate { dir: "core/security", name: "security", may_use: &["model", "authz", "ports", "files"] },
     Crate { dir: "core/coordinator", name: "coordinator", may_use: &["model", "ports", "keys"] },
     Crate { dir: "core/view", name: "view", may_use: &["model", "ports"] },
     Crate {
         dir: "core/transport",
         name: "transport",
-        may_use: &["model", "ports", "coordinator", "proto", "security"],
+        may_use: &["model", "authz", "ports", "coordinator", "proto", "security"],
     },
     Crate { dir: "dicom", name: "dicom", may_use: &["model"] },
     // The node.
@@ -59,13 +60,14 @@ const CRATES: &[Crate] = &[
     Crate {
         dir: "node/governance",
         name: "governance",
-        may_use: &["model", "catalog", "ports", "keys", "dicom", "consensus"],
+        may_use: &["model", "authz", "catalog", "ports", "keys", "dicom", "consensus"],
     },
     Crate {
         dir: "node",
         name: "node",
         may_use: &[
             "model",
+            "authz",
             "catalog",
             "ports",
             "files",
@@ -103,7 +105,7 @@ const CRATES: &[Crate] = &[
     Crate {
         dir: "backup/media",
         name: "media",
-        may_use: &["model", "ports", "files", "runtime", "security", "coordinator", "view", "dicom", "client"],
+        may_use: &["model", "authz", "ports", "files", "runtime", "security", "coordinator", "view", "dicom", "client"],
     },
     Crate {
         dir: "backup",
@@ -124,6 +126,7 @@ const CRATES: &[Crate] = &[
         name: "cli",
         may_use: &[
             "model",
+            "authz",
             "ports",
             "files",
             "keys",
@@ -146,7 +149,7 @@ const CRATES: &[Crate] = &[
     Crate {
         dir: "gateway",
         name: "gateway",
-        may_use: &["model", "ports", "runtime", "security", "coordinator", "dicom", "client"],
+        may_use: &["model", "authz", "ports", "runtime", "security", "coordinator", "dicom", "client"],
     },
     // The proof.
     Crate { dir: "chaos/disk", name: "simdisk", may_use: &["model", "ports"] },
@@ -222,7 +225,7 @@ const OWNED: &[(&str, &[&str])] = &[
 
 /// Words that may not appear in the code (outside tests) of the model, the ports and whatever else the simulator runs.
 const PURE: &[&str] =
-    &["model", "catalog", "ports", "coordinator", "repair", "service", "governance", "volume", "consensus"];
+    &["model", "authz", "catalog", "ports", "coordinator", "repair", "service", "governance", "volume", "consensus"];
 const IMPURE_WORDS: &[&str] = &[
     "Instant::now",
     "SystemTime::now",

@@ -14,6 +14,7 @@ use std::{
 
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
+use pacsvault_authz::{GrantScope, Permission, policy::grants_allow};
 use pacsvault_client::{Client, correction::corrected_attributes, listing::list_all};
 use pacsvault_coordinator::{
     GetQuery,
@@ -24,7 +25,6 @@ use pacsvault_model::{
     cluster_version::HISTORY_VERSION,
     documents::{CORRECTION, correction_of, is_disposable},
     ids::{Collection, LogIndex, Uid, WallMillis},
-    policy::{ALL, Need},
     wire::v1,
 };
 use pacsvault_ports::{
@@ -229,10 +229,8 @@ async fn check_may_register(client: &Client, options: &Options) -> Result<(), Er
     if options.due_days == Some(0) && client.credentials().identity().role == Role::Backup {
         return Err(Error::DueDateRequired);
     }
-    let may_report = |grant: &v1::Grant| {
-        grant.tenant == ALL && grant.roles.iter().any(|role| Need::REPORT.roles.contains(&role.as_str()))
-    };
-    if !client.call(v1::CheckAccessRequest::default()).await?.grants.iter().any(may_report) {
+    let grants = client.call(v1::CheckAccessRequest::default()).await?.grants;
+    if !grants_allow(&grants, Permission::REPORT, GrantScope::Cluster) {
         return Err(Error::PermissionDenied);
     }
     Ok(())

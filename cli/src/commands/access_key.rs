@@ -4,15 +4,12 @@
 
 use std::{fs::File, io::Read, path::Path};
 
+use pacsvault_authz::policy::covers_bucket;
 use pacsvault_client::Client;
 use pacsvault_model::{
     catalog::command::Govern,
     ids::STUDIES,
-    policy::{
-        ALL, Policy, check_label,
-        key_pair::{KEY_PAIR_ROLES, reaches},
-        kind_of,
-    },
+    policy::{ALL, Policy, check_label, key_pair::KEY_PAIR_ROLES, kind_of},
     wire::v1,
 };
 use pacsvault_ports::peer::ErrorCode;
@@ -209,7 +206,7 @@ fn withdraw(grants: &mut Vec<v1::BucketGrant>, bucket: &str, roles: &[String]) -
     }
     grants.retain(|known| !known.roles.is_empty());
     let gives =
-        |other: &&v1::BucketGrant| reaches(other, bucket) && other.roles.iter().any(|role| roles.contains(role));
+        |other: &&v1::BucketGrant| covers_bucket(other, bucket) && other.roles.iter().any(|role| roles.contains(role));
     grants.iter().find(gives).map_or(Ok(()), |other| {
         let text = format!(
             "cannot revoke the roles on bucket {bucket}: the grant on '{}' would still provide them; no changes were \

@@ -10,6 +10,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use pacsvault_authz::{GrantScope, Permission, policy::grants_allow};
 use pacsvault_client::{
     Client,
     audit::{Verifier, parse_record, verification_error},
@@ -18,7 +19,6 @@ use pacsvault_files::{Draft, Taken};
 use pacsvault_model::{
     audit::Record,
     ids::{Extent, Uid},
-    policy::{ALL, Need},
     wire::v1::{self, ReadAuditLogRequest},
 };
 use pacsvault_ports::peer::ErrorCode;
@@ -40,9 +40,7 @@ const TABLE_ROWS: usize = 5_000;
 /// Asks for all records, if the caller audits all tenants and has named none; else for those of the tenant.
 async fn all_audited(context: &Context, client: &Client) -> Result<ReadAuditLogRequest, Failure> {
     let grants = client.call(v1::CheckAccessRequest::default()).await?.grants;
-    let audits_all = grants
-        .iter()
-        .any(|grant| grant.tenant == ALL && grant.roles.iter().any(|role| Need::AUDIT.roles.contains(&role.as_str())));
+    let audits_all = grants_allow(&grants, Permission::AUDIT, GrantScope::Cluster);
     let extent =
         if audits_all && context.global.tenant.is_none() { String::new() } else { client.config().tenant.to_string() };
     Ok(ReadAuditLogRequest { scope: extent, ..ReadAuditLogRequest::default() })

@@ -13,7 +13,8 @@ use zeroize::Zeroizing;
 
 use crate::{
     Error, Keyring, RootKey,
-    file::{Secrets, bytes, digits},
+    file::Secrets,
+    hex,
     message::{decrypt, encrypt},
 };
 
@@ -46,7 +47,7 @@ pub fn is_name(name: &str) -> bool {
 fn parts(text: &str) -> Option<(ClusterId, Vec<u8>)> {
     let mut lines = text.lines().map(str::trim).skip_while(|line| !line.starts_with(BEGINNING));
     let cluster = lines.next()?.strip_prefix(BEGINNING)?.trim().parse().ok()?;
-    Some((cluster, bytes(&lines.collect::<String>())?))
+    Some((cluster, hex::decode(&lines.collect::<String>())?))
 }
 
 /// Whose bundle a text is; `None` when it is none.
@@ -65,7 +66,7 @@ impl Bundle {
         let inside = Inside { exported_millis, secrets: Secrets::from(&self.keyring), files: self.files.clone() };
         let text = Zeroizing::new(toml::to_string(&inside).map_err(|_| Error::Refused)?);
         let encrypted = encrypt(&root.0.derive("bundle", &[]), &cluster.0, text.as_bytes());
-        let lines: Vec<String> = encrypted.chunks(LINE_BYTES).map(digits).collect();
+        let lines: Vec<String> = encrypted.chunks(LINE_BYTES).map(hex::encode).collect();
         Ok(format!(
             "Encrypted backup of the keys and certificates of a pacsvault cluster. To restore it with the recovery \
              shares, run:\npacsvault key restore THIS-FILE --out pki SHARE...\n\n{BEGINNING} {cluster}\n{}\n",

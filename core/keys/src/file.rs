@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
 use crate::{
-    Error, Keyring, RootKey,
+    Error, Keyring, RootKey, hex,
     keyring::Generation,
     message::{decrypt, encrypt},
     provider::Provider,
@@ -72,17 +72,6 @@ struct Numbered {
     secret: String,
 }
 
-pub(crate) fn digits(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
-pub(crate) fn bytes(text: &str) -> Option<Vec<u8>> {
-    let pairs = text.as_bytes().chunks(2);
-    pairs
-        .map(|pair| u8::from_str_radix(std::str::from_utf8(pair).ok().filter(|pair| pair.len() == 2)?, 16).ok())
-        .collect()
-}
-
 /// 32 secret bytes as 64 digits. A digest has the same form.
 fn secret(text: &str) -> Option<Secret> {
     text.trim().parse::<Digest>().ok().map(|Digest(bytes)| Secret::new(bytes))
@@ -93,9 +82,12 @@ impl From<&Keyring> for Secrets {
         let numbered = |(number, generation): (&u32, &Generation)| Numbered {
             number: *number,
             from_millis: generation.from.0,
-            secret: digits(generation.secret.expose()),
+            secret: hex::encode(generation.secret.expose()),
         };
-        Self { names: digits(keyring.names.expose()), generations: keyring.generations.iter().map(numbered).collect() }
+        Self {
+            names: hex::encode(keyring.names.expose()),
+            generations: keyring.generations.iter().map(numbered).collect(),
+        }
     }
 }
 
@@ -138,8 +130,8 @@ impl Guarded {
             (Some(secrets), None, None) => (secrets, None),
             (None, Some(provider), Some((encrypted, key))) => {
                 let key = provider.decrypt(&key)?;
-                let encrypted =
-                    bytes(&encrypted).ok_or_else(|| malformed("the `encrypted` field is not valid hexadecimal"))?;
+                let encrypted = hex::decode(&encrypted)
+                    .ok_or_else(|| malformed("the `encrypted` field is not valid hexadecimal"))?;
                 let text = decrypt(&key, &cluster.0, &encrypted)
                     .map_err(|_| malformed("the `encrypted` field cannot be decrypted"))?;
                 let text = Zeroizing::new(
@@ -165,7 +157,7 @@ impl Guarded {
         if let Some(provider) = &self.provider {
             let key = Secret::draw();
             let text = Zeroizing::new(toml::to_string(&secrets).unwrap_or_default());
-            file.encrypted = Some(digits(&encrypt(&key, &cluster.0, text.as_bytes())));
+            file.encrypted = Some(hex::encode(&encrypt(&key, &cluster.0, text.as_bytes())));
             let encrypted = provider.encrypt(&key)?;
             if provider.decrypt(&encrypted)? != key {
                 return Err(Error::Provider {
@@ -205,7 +197,7 @@ impl RootKey {
     /// # Errors
     /// [`Error::Write`].
     pub fn save(&self, path: &Path) -> Result<(), Error> {
-        write(path, &Zeroizing::new(format!("{}\n", digits(self.0.expose()))), Taken::Keep)
+        write(path, &Zeroizing::new(format!("{}\n", hex::encode(self.0.expose()))), Taken::Keep)
     }
 }
 

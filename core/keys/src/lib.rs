@@ -17,6 +17,7 @@ pub mod bundle;
 pub mod content;
 mod error;
 pub mod file;
+mod hex;
 pub mod holder;
 pub mod keyring;
 mod message;

@@ -26,11 +26,7 @@ use ureq::{
     tls::{PemItem, RootCerts, TlsConfig, parse_pem},
 };
 
-use crate::{
-    Error,
-    file::{bytes, digits},
-    secret::Secret,
-};
+use crate::{Error, hex, secret::Secret};
 
 /// How long a guard may take.
 const ANSWER_WITHIN: Duration = Duration::from_secs(10);
@@ -92,7 +88,7 @@ impl Provider {
                 let mut nonce = session.generate_random_vec(NONCE_BYTES)?;
                 let given = nonce.clone();
                 let mechanism = Mechanism::AesGcm(GcmParams::new(&mut nonce, b"pacsvault", TAG_BITS.into())?);
-                Ok(digits(&[given, session.encrypt(&mechanism, object, key.expose())?].concat()))
+                Ok(hex::encode(&[given, session.encrypt(&mechanism, object, key.expose())?].concat()))
             }),
         }
     }
@@ -102,7 +98,7 @@ impl Provider {
         let key = match self {
             Self::Vault { .. } => from_base64(&self.ask_vault("decrypt", "ciphertext", encrypted, "plaintext")?),
             Self::Pkcs11 { .. } => {
-                let encrypted = bytes(encrypted).filter(|bytes| bytes.len() > NONCE_BYTES as usize);
+                let encrypted = hex::decode(encrypted).filter(|bytes| bytes.len() > NONCE_BYTES as usize);
                 let encrypted = encrypted
                     .ok_or_else(|| failed("cannot decrypt the keyring key", "the encrypted key is too short"))?;
                 let (nonce, rest) = encrypted.split_at(NONCE_BYTES as usize);

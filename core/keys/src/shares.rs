@@ -9,11 +9,7 @@
 use blahaj::{Share, Sharks};
 use pacsvault_model::{checksum::crc32c, ids::ClusterId};
 
-use crate::{
-    Error, RootKey,
-    file::{bytes, digits},
-    secret::Secret,
-};
+use crate::{Error, RootKey, hex, secret::Secret};
 
 const BEGINNING: &str = "pacsvault-share-1";
 /// Bytes that tell what a share is of: a part of the cluster's id, and of a digest of the root key.
@@ -36,7 +32,7 @@ pub fn split(root: &RootKey, cluster: ClusterId, count: u8, threshold: u8) -> Re
         let mut line = mark(root, cluster);
         line.extend(Vec::from(&share));
         line.extend(crc32c(&line).to_be_bytes());
-        format!("{BEGINNING} {threshold} {}", digits(&line))
+        format!("{BEGINNING} {threshold} {}", hex::encode(&line))
     };
     Ok(Sharks(threshold).dealer(root.0.expose()).take(count.into()).map(one).collect())
 }
@@ -52,7 +48,7 @@ pub fn join<'a>(cluster: ClusterId, texts: impl IntoIterator<Item = &'a str>) ->
     for (line, number) in lines.zip(1..) {
         let (least, typed) = line.trim().split_once(' ').unwrap_or_default();
         let typed: String = typed.split_whitespace().collect();
-        let read = bytes(&typed).filter(|read| read.len() == MARK_BYTES + SHARE_BYTES + 4).and_then(|read| {
+        let read = hex::decode(&typed).filter(|read| read.len() == MARK_BYTES + SHARE_BYTES + 4).and_then(|read| {
             let (line, sum) = read.split_last_chunk::<4>()?;
             (crc32c(line).to_be_bytes() == *sum).then(|| line.to_vec())
         });

@@ -1,9 +1,8 @@
-//! The policy: who may do what in which tenant, and what each tenant wants kept.
+//! The access policy: the roles granted in each tenant, and each tenant's retention settings. This module validates and
+//! stores the policy, and `pacsvault-authz` evaluates it.
 //!
-//! **Invariants.**
-//! - [`Policy::decide`] is the only answer to "may they?". What no grant allows is denied, and revocation beats every grant.
-//! - Through a gateway nobody may more than the gateway.
-//! - Some operator's certificate can always change the policy, also while the provider of tokens is away.
+//! **Invariants.** At least one operator certificate can always change the policy, even while the identity provider is
+//! unavailable.
 
 pub mod key_pair;
 
@@ -15,7 +14,7 @@ use prost::Message;
 use crate::{
     cluster_version::{BUCKETS_VERSION, GOVERNANCE_VERSION, HISTORY_VERSION},
     encoding::{Invalid, Parsed, text, v1},
-    ids::{BucketName, Extent, NodeName, ProfileName, Tenant},
+    ids::{NodeName, ProfileName, Tenant},
     origin::{ON_BEHALF_OF_BYTES_MAX, Principal},
 };
 
@@ -38,77 +37,6 @@ const BYTES_MAX: usize = 256 << 10;
 /// Longer than a life. A date cannot be taken back, so a slip must not make centuries.
 const YEARS_MAX: u32 = 150;
 
-/// What an operation asks of whoever wants it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Need {
-    /// Its word in the audit log.
-    pub action: &'static str,
-    /// One of these.
-    pub roles: &'static [&'static str],
-    /// It needs a fresh strong factor.
-    pub destructive: bool,
-}
-
-impl Need {
-    /// Sees how the cluster is: any role in any tenant.
-    pub const STATUS: Self = Self::of("status", &ROLES);
-    /// Is told where content lies, and its key.
-    pub const READ: Self = Self::of("read", &["reader", "curator", BACKUP]);
-    /// Is shown what was, also what was deleted since.
-    pub const READ_PAST: Self = Self::of("read", &["curator"]);
-    /// Stores.
-    pub const STORE: Self = Self::of("store", &["writer"]);
-    /// Corrects, places holds, restores.
-    pub const CURATE: Self = Self::of("curate", &["curator"]);
-    /// Deletes, erases, releases holds.
-    pub const DELETE: Self = Self { destructive: true, ..Self::of("delete", &["curator"]) };
-    /// Sees what keeps studies.
-    pub const EXPLAIN: Self = Self::of("explain", &["curator", "auditor", "operator", BACKUP]);
-    /// Reads the audit log.
-    pub const AUDIT: Self = Self::of("read-audit", &["auditor", BACKUP]);
-    /// Tells how a backup, a drill or a medium has turned out.
-    pub const REPORT: Self = Self::of("report", &["operator", BACKUP]);
-    /// Looks after nodes, volumes, profiles and keys.
-    pub const OPERATE: Self = Self::of("operate", &["operator"]);
-    /// Changes the policy, empties the trash, gives up nodes.
-    pub const CONTROL: Self = Self { destructive: true, ..Self::OPERATE };
-    /// Overrides Object Lock in governance mode.
-    pub const BYPASS_GOVERNANCE: Self = Self::CONTROL.to("bypass-governance");
-    /// Takes emergency access.
-    pub const EMERGENCY: Self = Self::of("emergency", &["emergency"]);
-
-    /// Of what is not destructive.
-    pub const fn of(action: &'static str, roles: &'static [&'static str]) -> Self {
-        Self { action, roles, destructive: false }
-    }
-
-    /// The same for another action.
-    #[must_use]
-    pub const fn to(self, action: &'static str) -> Self {
-        Self { action, ..self }
-    }
-}
-
-/// Where a role must have been granted.
-#[derive(Debug, Clone, Copy)]
-pub enum Within<'a> {
-    /// In some tenant.
-    Anywhere,
-    /// In this one.
-    Tenant(&'a Tenant),
-    /// In this tenant; to a key pair, in this bucket of it.
-    Bucket(&'a Tenant, &'a BucketName),
-    /// In [`ALL`].
-    Cluster,
-}
-
-impl<'a> Within<'a> {
-    /// For what concerns `extent`.
-    pub fn of(extent: &'a Extent) -> Self {
-        extent.bucket().map_or(Self::Tenant(&extent.tenant), |bucket| Self::Bucket(&extent.tenant, bucket))
-    }
-}
-
 /// What a verified token says.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Person {
@@ -118,44 +46,6 @@ pub struct Person {
     pub groups: Vec<String>,
     /// They have shown a strong factor lately.
     pub stepped_up: bool,
-}
-
-/// Who asks.
-#[derive(Debug, Clone)]
-pub struct Asker {
-    /// The certificate.
-    pub principal: Principal,
-    /// Whom it asks for by its own word, such as `ae/CT1`. That can only take rights away.
-    pub door: Option<String>,
-    /// Whose token it shows.
-    pub person: Option<Person>,
-}
-
-impl Asker {
-    /// The person or system behind the certificate, if there is one.
-    pub fn behind(&self) -> Option<&String> {
-        self.person.as_ref().map(|person| &person.subject).or(self.door.as_ref())
-    }
-
-    /// Who asks in the end.
-    pub fn subject(&self) -> String {
-        self.behind().cloned().unwrap_or_else(|| self.principal.to_string())
-    }
-
-    fn groups(&self) -> &[String] {
-        self.person.as_ref().map_or(&[], |person| &person.groups)
-    }
-}
-
-/// Why somebody may not.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Denial {
-    /// This subject is revoked.
-    Revoked(String),
-    /// This subject lacks the role.
-    NoRole(String),
-    /// A fresh strong factor is missing.
-    StepUp,
 }
 
 /// What one tenant wants, with the defaults filled in.
@@ -280,82 +170,12 @@ impl Policy {
 
     /// Whether `subject` may do nothing.
     pub fn is_revoked(&self, subject: &str) -> bool {
-        self.0.blocked.iter().any(|pattern| names(pattern, subject))
-    }
-
-    /// The grants of who asks in the end.
-    pub fn grants_of(&self, asker: &Asker) -> Vec<v1::Grant> {
-        self.granted(&asker.subject(), asker.groups()).cloned().collect()
-    }
-
-    fn granted<'a>(&'a self, subject: &'a str, groups: &'a [String]) -> impl Iterator<Item = &'a v1::Grant> {
-        let is_meant = move |to: &str| names(to, subject) || groups.iter().any(|group| names(to, group));
-        self.0.grants.iter().filter(move |grant| is_meant(&grant.subject))
-    }
-
-    /// Refuses whoever is revoked, or asks through somebody who is.
-    ///
-    /// # Errors
-    /// [`Denial::Revoked`].
-    pub fn admit(&self, asker: &Asker) -> Result<(), Denial> {
-        if self.0.blocked.is_empty() {
-            return Ok(());
-        }
-        let certificate = asker.principal.to_string();
-        let mut subjects = [&certificate].into_iter().chain(asker.behind()).chain(&asker.door).chain(asker.groups());
-        subjects
-            .find(|subject| self.is_revoked(subject))
-            .map_or(Ok(()), |subject| Err(Denial::Revoked(subject.clone())))
-    }
-
-    /// Whether `asker` may. A node may all: it has the whole catalog. A person's roles count in place of those of an operator's or
-    /// auditor's certificate.
-    ///
-    /// # Errors
-    /// Why not.
-    pub fn decide(&self, asker: &Asker, need: Need, within: Within<'_>) -> Result<(), Denial> {
-        self.admit(asker)?;
-        let reaches = |grant: &&v1::Grant| match within {
-            Within::Anywhere => true,
-            Within::Tenant(tenant) | Within::Bucket(tenant, _) => {
-                grant.tenant == ALL || grant.tenant == tenant.as_str()
-            }
-            Within::Cluster => grant.tenant == ALL,
-        };
-        // Answers whether the role is granted for unattended use.
-        let holds = |subject: &str, groups: &[String], need: Need| {
-            let fits = |grant: &&v1::Grant| grant.roles.iter().any(|role| need.roles.contains(&role.as_str()));
-            let fitting = self.granted(subject, groups).filter(reaches).filter(fits);
-            fitting.map(|grant| grant.unattended).max().ok_or_else(|| Denial::NoRole(subject.to_owned()))
-        };
-        // What a gateway passes on in an emergency is reading.
-        let of_certificate = if need == Need::EMERGENCY { Need::READ } else { need };
-        let key_pair = asker.door.as_ref().and_then(|door| door.strip_prefix(S3)?.strip_prefix('/'));
-        let mut may_destroy = match (&asker.principal, &asker.person) {
-            // No gateway is an operator. For a key pair that is one, it deletes.
-            (gateway @ Principal::Gateway(_), None) if key_pair.is_some() && need == Need::BYPASS_GOVERNANCE => {
-                holds(&gateway.to_string(), &[], Need::DELETE)?
-            }
-            (Principal::Node(_), _) | (Principal::Operator(_) | Principal::Auditor(_), Some(_)) => true,
-            (principal, Some(_)) => holds(&principal.to_string(), &[], of_certificate)?,
-            (principal, None) => holds(&principal.to_string(), &[], need)?,
-        };
-        match (&asker.door, key_pair) {
-            (Some(door), None) => may_destroy = holds(door, &[], need)?,
-            (Some(door), Some(name)) if !self.key_pair_may(name, need, within) => {
-                return Err(Denial::NoRole(door.clone()));
-            }
-            _ => {}
-        }
-        if let Some(person) = &asker.person {
-            holds(&person.subject, &person.groups, need)?;
-            may_destroy = person.stepped_up;
-        }
-        if need.destructive && !may_destroy { Err(Denial::StepUp) } else { Ok(()) }
+        self.0.blocked.iter().any(|pattern| matches_subject(pattern, subject))
     }
 }
 
-fn names(pattern: &str, subject: &str) -> bool {
+/// Returns whether `pattern`, which is a subject or `KIND/*`, matches `subject`.
+pub fn matches_subject(pattern: &str, subject: &str) -> bool {
     pattern == subject || pattern.strip_suffix("/*").is_some_and(|kind| kind == kind_of(subject))
 }
 

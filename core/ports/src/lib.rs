@@ -10,7 +10,6 @@ pub mod env;
 pub mod kv;
 pub mod peer;
 pub mod trail;
-mod wire;
 
 /// A boxed, sendable future: the return type of async methods of object-safe traits.
 pub type BoxFuture<'a, T> = std::pin::Pin<Box<dyn Future<Output = T> + Send + 'a>>;

@@ -2,9 +2,8 @@
 
 use std::{io, path::PathBuf};
 
+use pacsvault_authz::certificate::Role;
 use pacsvault_model::ids::{ClusterId, Date};
-
-use crate::identity::Role;
 
 /// Why trust was refused. Retrying cannot help: a file, a certificate or a peer must change.
 #[derive(Debug, thiserror::Error)]

@@ -5,8 +5,9 @@
 //! names and addresses say nothing about identity. An authority's certificate holds `pacsvault://<cluster>` instead,
 //! so that it can never pass for a member. Parsing says nothing about trust: callers verify the chain.
 
-use std::{fmt, net::IpAddr, str::FromStr};
+use std::{fmt, net::IpAddr};
 
+use pacsvault_authz::certificate::Role;
 use pacsvault_model::{
     ids::{ClusterId, NodeName},
     origin::Principal,
@@ -20,56 +21,6 @@ use x509_parser::{
 use crate::Error;
 
 const SCHEME: &str = "pacsvault://";
-
-/// What the holder of a certificate may do.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Role {
-    /// A member of the cluster: stores, votes, coordinates, talks to other nodes.
-    Node,
-    /// A trusted writer and reader outside the cluster: coordinates writes, signs receipts.
-    Gateway,
-    /// A person or job that administers the cluster, and may read and write.
-    Operator,
-    /// May look, never change.
-    Auditor,
-    /// A job that reads everything and reports, and can neither store nor delete.
-    Backup,
-}
-
-impl Role {
-    /// All roles, in the order of the documentation.
-    pub const ALL: [Self; 5] = [Self::Node, Self::Gateway, Self::Operator, Self::Auditor, Self::Backup];
-
-    /// The word in certificates and file names.
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Node => "node",
-            Self::Gateway => "gateway",
-            Self::Operator => "operator",
-            Self::Auditor => "auditor",
-            Self::Backup => "backup",
-        }
-    }
-
-    /// May sign receipts, that is, coordinate writes.
-    pub fn may_sign_receipts(self) -> bool {
-        matches!(self, Self::Node | Self::Gateway)
-    }
-}
-
-impl fmt::Display for Role {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.as_str())
-    }
-}
-
-impl FromStr for Role {
-    type Err = Error;
-    fn from_str(text: &str) -> Result<Self, Error> {
-        let role = Self::ALL.into_iter().find(|role| role.as_str() == text);
-        role.ok_or_else(|| Error::UnknownRole { role: text.chars().take(40).collect() })
-    }
-}
 
 /// Cluster, role and name, as a certificate states them.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -136,7 +87,7 @@ impl Identity {
         let parts: Vec<&str> = path.split('/').collect();
         let [cluster, role, name] = parts[..] else { return Err(bad()) };
         let cluster = cluster.parse().map_err(|_| bad())?;
-        let role = role.parse()?;
+        let role = Role::from_name(role).ok_or_else(|| Error::UnknownRole { role: role.chars().take(40).collect() })?;
         Self::new(cluster, role, name).map_err(|_| bad())
     }
 }

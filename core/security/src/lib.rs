@@ -20,10 +20,12 @@ pub mod oidc;
 pub mod pki;
 pub mod signature;
 pub mod tls;
+mod validity;
 
 pub use credentials::{Credentials, Trust, Whose};
 pub use error::Error;
-pub use expiry::Expiry;
-pub use identity::{Identity, Role, peer_identity};
+pub use identity::{Identity, peer_identity};
+pub use pacsvault_authz::certificate::Role;
 pub use pki::Authority;
 pub use signature::{SignedReceipt, Signer, verify_receipt};
+pub use validity::Expiry;

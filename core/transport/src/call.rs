@@ -15,37 +15,31 @@ use http::{HeaderMap, HeaderName, HeaderValue, Response};
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 use metrics::{Counter, counter, histogram};
 use pacsvault_ports::{
-    peer::{Class, RequestError},
+    peer::{ARCHIVE_METHODS, Class, Lane, Method, RequestError},
     trail::{Actor, RequestId, Trail},
 };
 use pacsvault_security::Identity;
 use tonic::Status;
 
-use crate::{
-    dispatch::Answer,
-    fault::{class_name, fault_of},
-    methods::{Lane, Method},
-};
+use crate::fault::{class_name, fault_of};
 
 /// Header with the id of a request, as proxies and other clients know it.
 pub const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
-/// In front of every path of ours.
-const PACKAGE: &str = "/pacsvault.v1.";
-/// Methods that generated code answers; all others are in [`Method`].
-const STREAMED: [&str; 7] = [
-    "Archive/Put",
-    "Archive/Get",
-    "Archive/Head",
-    "Archive/List",
-    "Archive/Delete",
-    "Archive/Verify",
-    "Archive/Receipt",
-];
+/// The header that names the node to which a request must be forwarded. See `Request::For`.
+pub const PASS_TO: &str = "pacsvault-node";
+/// The prefix of every gRPC path in the API.
+pub(crate) const PACKAGE: &str = "/pacsvault.v1.";
+
+/// Returns whether `operation` is a method of the streaming `Archive` service.
+fn is_streamed(operation: &str) -> bool {
+    ARCHIVE_METHODS.iter().any(|(name, _)| *name == operation)
+}
 
 /// The label of a path: service and method; `other` for health, reflection and what we do not have.
 fn operation(path: &str, method: Option<Method>) -> &'static str {
-    let streamed = || STREAMED.into_iter().find(|name| path.strip_prefix(PACKAGE) == Some(*name));
-    method.and_then(|method| method.path().strip_prefix(PACKAGE)).or_else(streamed).unwrap_or("other")
+    let streamed =
+        || ARCHIVE_METHODS.into_iter().map(|(name, _)| name).find(|name| path.strip_prefix(PACKAGE) == Some(*name));
+    method.and_then(|method| method.spec().path.strip_prefix(PACKAGE)).or_else(streamed).unwrap_or("other")
 }
 
 /// A call from its head to the end of its reply.
@@ -68,7 +62,7 @@ impl Call {
     /// A call to `path` by `peer` begins.
     pub fn begin(path: &str, headers: &HeaderMap, peer: Arc<Identity>) -> Self {
         let method = Method::from_path(path);
-        let is_chatter = method.is_some_and(|method| method.lane() == Lane::Consensus);
+        let is_chatter = method.is_some_and(|method| method.spec().lane == Lane::Consensus);
         let named = headers.get(REQUEST_ID).and_then(|id| id.to_str().ok()).and_then(RequestId::parse);
         let given = (named.is_none() && !is_chatter).then(|| RequestId::new(rand::random()));
         let operation = operation(path, method);
@@ -117,7 +111,7 @@ impl Call {
     }
 
     /// The reply, which tells of the call when it ends.
-    pub fn reply(mut self, mut response: Response<Answer>) -> Response<Sending> {
+    pub fn reply<B>(mut self, mut response: Response<B>) -> Response<Sending<B>> {
         if let Some(id) = self.given.take().and_then(|id| HeaderValue::from_str(id.as_str()).ok()) {
             response.headers_mut().insert(REQUEST_ID, id);
         }
@@ -140,13 +134,13 @@ impl Call {
         self.count_failure(class_name(fault.class), fault.code.as_str());
         // What is repeated elsewhere, or is the caller's own doing, is told by the caller if it matters.
         let expected = match fault.class {
-            Class::Retry => !STREAMED.contains(&self.operation),
+            Class::Retry => !is_streamed(self.operation),
             Class::Reject | Class::NotFound => true,
             Class::Unknown | Class::Corrupt | Class::Exhausted | Class::Bug => false,
         };
         let (operation, peer, code) = (self.operation, &self.peer, fault.code.as_str());
         // What is said of an object names it, and a document may be called after a patient. The caller has the text.
-        let reason = if STREAMED.contains(&operation) { "" } else { &*fault.message };
+        let reason = if is_streamed(operation) { "" } else { &*fault.message };
         self.trail.enter(|| match expected || self.is_chatter {
             true => tracing::debug!(operation, %peer, code, reason, "request failed"),
             false => tracing::info!(operation, %peer, code, reason, "request failed"),
@@ -206,12 +200,12 @@ impl Body for Received {
 }
 
 /// The body of a reply on its way out.
-pub struct Sending {
-    answer: Answer,
+pub struct Sending<B> {
+    answer: B,
     call: Call,
 }
 
-impl Body for Sending {
+impl<B: Body<Data = Bytes, Error = Status> + Unpin> Body for Sending<B> {
     type Data = Bytes;
     type Error = Status;
 

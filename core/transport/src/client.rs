@@ -19,18 +19,18 @@ use metrics::{counter, histogram};
 use pacsvault_model::{ids::NodeName, limits::MESSAGE_BYTES_MAX};
 use pacsvault_ports::{
     BoxFuture,
-    peer::{Class, ErrorCode, Peer, Reply, Request, RequestError, Target},
+    peer::{Class, ErrorCode, Lane, Method, Peer, Reply, Request, RequestError, Target},
 };
 use pacsvault_security::{Credentials, tls};
 use tokio::time::{Instant, timeout_at};
 use tonic::Status;
 
 use crate::{
+    call::PASS_TO,
     fault::fault_of,
-    frames::{Payload, ReadError, read_message},
+    frames::{Frames, Payload, ReadError, read_message},
     limits,
     link::{Link, Sent},
-    methods::{self, Lane, Method},
 };
 
 /// Connections to one target.
@@ -118,7 +118,7 @@ impl Peer for TonicPeer {
             Request::For { node, request } => (Some(node), *request),
             request => (None, request),
         };
-        let prepared = methods::encode_request(request).and_then(|(method, payload)| {
+        let prepared = encode_request(request).and_then(|(method, payload)| {
             if payload.message_bytes() > MESSAGE_BYTES_MAX {
                 let text = format!(
                     "the message size of {} bytes exceeds the limit of {MESSAGE_BYTES_MAX} bytes",
@@ -126,7 +126,7 @@ impl Peer for TonicPeer {
                 );
                 return Err(RequestError::new(Class::Reject, ErrorCode::RequestTooLarge, text));
             }
-            Ok((self.link(target, method.lane())?, method, payload))
+            Ok((self.link(target, method.spec().lane)?, method, payload))
         });
         match prepared {
             Ok((link, method, payload)) => {
@@ -141,6 +141,21 @@ impl Peer for TonicPeer {
             Err(fault) => Box::pin(std::future::ready(Err(fault))),
         }
     }
+}
+
+fn encode_request(request: Request) -> Result<(Method, Payload), RequestError> {
+    let payload = request.encode().ok_or_else(|| {
+        let text = format!("internal error: {request:?} cannot be sent over the network");
+        RequestError::new(Class::Reject, ErrorCode::Unsupported, text)
+    })?;
+    Ok((request.method(), payload))
+}
+
+fn decode_reply(method: Method, frames: Frames) -> Result<Reply, RequestError> {
+    Reply::decode(method, frames).map_err(|invalid| {
+        let text = format!("malformed response from {}: {invalid}", method.spec().path);
+        RequestError::new(Class::Bug, ErrorCode::Internal, text)
+    })
 }
 
 /// A question that was not answered leaves nothing in doubt.
@@ -173,7 +188,7 @@ async fn timed(
         // It lasts as long as the work, whoever does it.
         _ if method == Method::Repair => {}
         _ => {
-            let lane = method.lane().name();
+            let lane = method.spec().lane.name();
             histogram!("pacsvault_peer_request_duration_seconds", "peer" => peer.to_string(), "channel" => lane)
                 .record(began.elapsed());
         }
@@ -199,7 +214,7 @@ async fn call(
     let mut request = request(method, payload, end.saturating_duration_since(Instant::now()))?;
     if let Some(node) = passed_to {
         let name = HeaderValue::from_str(node.as_str()).expect("a DNS label");
-        request.headers_mut().insert(methods::PASS_TO, name);
+        request.headers_mut().insert(PASS_TO, name);
     }
     let exchange = exchange(&link, method, request);
     timeout_at(end, exchange).await.unwrap_or_else(|_| {
@@ -211,7 +226,7 @@ async fn call(
 fn request(method: Method, payload: Payload, left: Duration) -> Result<HttpRequest<Sent>, RequestError> {
     let millis = left.as_millis().clamp(1, 99_999_999);
     let timeout = HeaderValue::from_str(&format!("{millis}m")).expect("digits and a letter");
-    let uri = Uri::builder().scheme("https").authority(tls::SERVER_NAME).path_and_query(method.path()).build();
+    let uri = Uri::builder().scheme("https").authority(tls::SERVER_NAME).path_and_query(method.spec().path).build();
     let uri = uri.map_err(|error| RequestError::new(Class::Bug, ErrorCode::Internal, error.to_string()))?;
     let mut request = HttpRequest::new(Sent::Unary(payload));
     *request.method_mut() = HttpMethod::POST;
@@ -237,7 +252,7 @@ async fn exchange(link: &Arc<Link>, method: Method, request: HttpRequest<Sent>) 
         Err(error) => return Err(RequestError::new(Class::Unknown, ErrorCode::ConnectionLost, error.to_string())),
     };
     match trailers.as_ref().and_then(Status::from_header_map) {
-        Some(status) if status.code() == tonic::Code::Ok => methods::decode_reply(method, frames),
+        Some(status) if status.code() == tonic::Code::Ok => decode_reply(method, frames),
         Some(status) => Err(fault_of(&status, true)),
         None => Err(RequestError::new(Class::Unknown, ErrorCode::ConnectionLost, "the response has no grpc-status")),
     }

@@ -15,12 +15,18 @@ use std::{
 use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, Request as HttpRequest, Response, header};
 use hyper::body::{Body, Frame, Incoming, SizeHint};
+use pacsvault_authz::{
+    certificate::{self, RoleRule},
+    command,
+};
 use pacsvault_model::{
     ids::NodeName,
     limits::{CHUNK_BYTES, MESSAGE_BYTES_MAX},
     wire::Invalid,
 };
-use pacsvault_ports::peer::{Class, ErrorCode, Request, RequestError, Service};
+use pacsvault_ports::peer::{
+    ARCHIVE_METHODS, Class, ErrorCode, Lane, Method, Principal, Request, RequestError, Service,
+};
 use pacsvault_security::Identity;
 use tokio::{
     sync::{Notify, OwnedSemaphorePermit, Semaphore},
@@ -31,18 +37,14 @@ use tonic::{Status, service::Routes};
 use tower::ServiceExt;
 
 use crate::{
-    call::{Call, Received, Sending},
+    call::{Call, PACKAGE, PASS_TO, Received, Sending},
     fault::{Refusal, status_of},
     frames::{Payload, ReadError, Success, read_message},
     limits,
-    methods::{self, Lane, Method},
-    roles::{self, Kind},
 };
 
 /// Path of the thin clients' service.
 const ARCHIVE: &str = "/pacsvault.v1.Archive/";
-/// Its methods that change nothing.
-const ARCHIVE_READS: [&str; 5] = ["Get", "Head", "List", "Verify", "Receipt"];
 /// Paths that any member may use.
 const OPEN: [&str; 2] = ["/grpc.health.v1.Health/", "/grpc.reflection.v1.ServerReflection/"];
 
@@ -194,7 +196,7 @@ pub async fn answer(
     peer: Arc<Identity>,
     unread: Arc<Notify>,
     request: HttpRequest<Incoming>,
-) -> Response<Sending> {
+) -> Response<Sending<Answer>> {
     let call = Call::begin(request.uri().path(), request.headers(), peer.clone());
     let request = request.map(|body| call.received(body));
     let response = call.trail().follow(decide(&shared, &peer, call.admit(), unread, request)).await;
@@ -213,8 +215,8 @@ async fn decide(
         Err(fault.into())
     } else if let Some(method) = Method::from_path(path) {
         unary(shared, peer, method, unread, request).await
-    } else if let Some(method) = path.strip_prefix(ARCHIVE) {
-        match roles::check(peer, if ARCHIVE_READS.contains(&method) { Kind::ReadArchive } else { Kind::Archive }) {
+    } else if path.starts_with(ARCHIVE) {
+        match check_role(peer, archive_rule(path)) {
             Ok(caller) => {
                 let mut request = request;
                 request.extensions_mut().insert(caller);
@@ -251,21 +253,23 @@ async fn unary(
     unread: Arc<Notify>,
     request: HttpRequest<Received>,
 ) -> Result<Response<Answer>, Refusal> {
-    let caller = roles::check(peer, method.kind())?;
+    let caller = check_role(peer, method.spec().roles)?;
     let limit = call_timeout(request.headers())?.unwrap_or(limits::CALL_DEADLINE).min(limits::CALL_DEADLINE);
     let pass_to = pass_to(request.headers())?;
     let work = async {
         let mut room: Option<OwnedSemaphorePermit> = None;
         let admit = |len_bytes: usize| {
-            room = shared.room_for(method.lane(), len_bytes);
+            room = shared.room_for(method.spec().lane, len_bytes);
             room.is_some()
         };
         let read = timeout(limits::RECEIVE_TIMEOUT, read_message(request.into_body(), MESSAGE_BYTES_MAX, admit)).await;
         let (frames, _) = read.map_err(|_| too_slow())?.map_err(|error| unreadable(&error))?;
-        let request = roles::authorized(&caller, methods::decode_request(method, &caller, frames)?)?;
+        let request = authorize(&caller, Request::decode(method, &caller, frames)?)?;
         let reply_room = match reply_bytes(&request) {
             0 => None,
-            len_bytes => Some(shared.room_for(method.lane(), len_bytes).ok_or_else(|| unreadable(&ReadError::NoRoom))?),
+            len_bytes => {
+                Some(shared.room_for(method.spec().lane, len_bytes).ok_or_else(|| unreadable(&ReadError::NoRoom))?)
+            }
         };
         let request = match pass_to {
             Some(node) => Request::For { node, request: Box::new(request) },
@@ -273,7 +277,7 @@ async fn unary(
         };
         let reply = shared.service.handle(caller, request).await?;
         drop(room);
-        let payload = methods::encode_reply(&reply)?;
+        let payload: Payload = reply.encode();
         Ok::<(Payload, Option<OwnedSemaphorePermit>), Refusal>((payload, reply_room))
     };
     let Ok(answered) = timeout(limit, work).await else {
@@ -285,6 +289,33 @@ async fn unary(
     let mut response = Response::new(Answer::Success(Success::new(payload), reply_room));
     response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
     Ok(response)
+}
+
+/// Returns the rule for a path of the `Archive` service. An unknown method gets the stricter rule.
+fn archive_rule(path: &str) -> RoleRule {
+    let declared = ARCHIVE_METHODS.iter().find(|(name, _)| path.strip_prefix(PACKAGE) == Some(*name));
+    declared.map_or(RoleRule::WRITE_STUDIES, |(_, rule)| *rule)
+}
+
+/// Returns the principal of `identity` if its role satisfies `rule`.
+fn check_role(identity: &Identity, rule: RoleRule) -> Result<Principal, RequestError> {
+    let principal = rule.allows(identity.role).then(|| identity.principal()).flatten();
+    principal.ok_or_else(|| rule.denial(identity).into())
+}
+
+/// Applies the certificate checks that depend on the request body, and makes `caller` the origin of a proposal. Only a
+/// node can name a different origin, because it forwards the proposals of others.
+fn authorize(caller: &Principal, mut request: Request) -> Result<Request, RequestError> {
+    if let Request::Propose(proposal) = &mut request {
+        command::check_roles(caller, proposal.iter())?;
+        if !matches!(caller, Principal::Node(_)) {
+            proposal.origin.principal = caller.clone();
+        }
+    }
+    if matches!(&request, Request::PutShard(put) if put.repair) {
+        certificate::check_repair_write(caller)?;
+    }
+    Ok(request)
 }
 
 fn too_slow() -> Refusal {
@@ -310,9 +341,9 @@ fn unreadable(error: &ReadError) -> Refusal {
 
 /// Which node is to answer, when it is not this one.
 fn pass_to(headers: &HeaderMap) -> Result<Option<NodeName>, Invalid> {
-    let Some(value) = headers.get(methods::PASS_TO) else { return Ok(None) };
+    let Some(value) = headers.get(PASS_TO) else { return Ok(None) };
     let name = value.to_str().ok().and_then(|text| text.parse().ok());
-    name.map(Some).ok_or_else(|| Invalid::new(methods::PASS_TO, "must be a node name"))
+    name.map(Some).ok_or_else(|| Invalid::new(PASS_TO, "must be a node name"))
 }
 
 /// `grpc-timeout`: up to 8 digits and a unit. `SPEC: gRPC over HTTP/2, Requests`.
@@ -339,12 +370,57 @@ fn call_timeout(headers: &HeaderMap) -> Result<Option<Duration>, Invalid> {
 #[cfg(test)]
 mod tests {
     use pacsvault_model::{
-        ids::{ShardIndex, StripeIndex, VolumeId, WriteId},
+        catalog::Command,
+        ids::{ClusterId, ShardIndex, StripeIndex, VolumeId, WriteId},
+        origin::{Origin, RequestId},
         shard::ShardId,
+        wire::Proposal,
     };
     use pacsvault_ports::peer::GetShard;
+    use pacsvault_security::Role;
 
     use super::*;
+
+    fn identity(role: Role) -> Identity {
+        Identity::new(ClusterId([7; 16]), role, "someone").expect("a valid name")
+    }
+
+    #[test]
+    fn denial_names_the_required_roles() {
+        let fault = check_role(&identity(Role::Gateway), RoleRule::ADMINISTER).expect_err("gateways do not administer");
+        assert_eq!(fault.code, ErrorCode::PermissionDenied);
+        assert!(fault.message.contains("node or operator"), "{}", fault.message);
+        assert!(fault.message.contains("gateway/someone"), "{}", fault.message);
+        assert!(check_role(&identity(Role::Operator), RoleRule::WRITE_SHARDS).is_err());
+        assert!(check_role(&identity(Role::Gateway), RoleRule::RAFT).is_err());
+    }
+
+    #[test]
+    fn proposal_origin_comes_from_the_certificate() {
+        let key = "main/1.2/1.3/1.4".parse().expect("a key");
+        let origin = Origin::new(Principal::Operator("boss".to_owned()), RequestId::new(1));
+        let proposal = Proposal::new(origin, [Command::Delete { key, version: None }]);
+        let told = |caller: Principal| match authorize(&caller, Request::Propose(proposal.clone())) {
+            Ok(Request::Propose(proposal)) => proposal.origin.principal.to_string(),
+            other => panic!("{other:?}"),
+        };
+        assert_eq!(told(Principal::Gateway("g".to_owned())), "gateway/g");
+        assert_eq!(told(Principal::Node("a1".parse().expect("a name"))), "operator/boss", "passed on");
+    }
+
+    #[test]
+    fn archive_writes_exclude_backups() {
+        let allowed = |method: &str| {
+            let rule = archive_rule(&format!("{ARCHIVE}{method}"));
+            Role::ALL.map(|role| rule.allows(role))
+        };
+        for method in ["Get", "Head", "List", "Verify", "Receipt"] {
+            assert_eq!(allowed(method), [true, true, true, false, true], "{method}");
+        }
+        for method in ["Put", "Delete", "Unknown"] {
+            assert_eq!(allowed(method), [true, true, true, false, false], "{method}");
+        }
+    }
 
     #[tokio::test]
     async fn a_reply_holds_its_room_until_it_is_sent() {

@@ -17,6 +17,7 @@ use std::{
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use http::{HeaderMap, HeaderValue};
 use hyper::body::{Body, Frame, SizeHint};
+use pacsvault_ports::peer::Encoded;
 use prost::{
     Message,
     encoding::{WireType, encode_key, encode_varint},
@@ -76,6 +77,12 @@ impl Payload {
 
     fn is_sent(&self) -> bool {
         self.head.is_empty() && self.tail.is_empty()
+    }
+}
+
+impl Encoded for Payload {
+    fn from_message(message: &impl Message, payload: Bytes) -> Self {
+        Self::with_tail(message, payload)
     }
 }
 

@@ -2,13 +2,13 @@
 //!
 //! **Invariants.**
 //! - What arrives is checked field by field before it is used (`pacsvault_model::wire`).
-//! - A caller is who its certificate says, and may what one table says ([`roles`]).
+//! - The caller's certificate determines its identity, and its role must be allowed by the RPC's declaration ([`dispatch`]).
 //! - Every call is counted, and leaves its id in what is logged of it ([`call`]).
 //! - Faults keep class, code and message across the wire ([`fault`]).
 //! - Everything that a peer could make grow is bounded ([`limits`]).
 //!
 //! Unary calls (shards, consensus, catalog, administration) are gRPC on the wire but are framed by this crate itself
-//! ([`frames`], [`methods`]), so that shards are not copied on their way; the streaming `Archive`, health and
+//! ([`frames`]), so that shards are not copied on their way; the streaming `Archive`, health and
 //! reflection run on tonic.
 
 mod actor;
@@ -22,8 +22,6 @@ pub mod frames;
 pub mod limits;
 pub mod link;
 mod may_stop;
-pub mod methods;
-pub mod roles;
 pub mod server;
 pub mod signer;
 pub mod thin;

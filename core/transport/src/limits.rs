@@ -55,7 +55,7 @@ pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Concurrent calls of one connection.
 pub const STREAMS_MAX: u32 = 2_048;
 /// Bytes of unary requests being received or handled and of replies being sent by one server, in KiB, for each
-/// [`Lane`](crate::methods::Lane): 512 MiB in all. Above it requests are refused early instead of the node running out of
+/// [`Lane`](pacsvault_ports::peer::Lane): 512 MiB in all. Above it requests are refused early instead of the node running out of
 /// memory, and no shard takes the room of a vote.
 pub const CONSENSUS_KIB_MAX: usize = 64 << 10;
 /// As [`CONSENSUS_KIB_MAX`].

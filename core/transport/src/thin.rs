@@ -20,7 +20,7 @@ use pacsvault_model::{
 };
 use pacsvault_ports::{
     BoxFuture,
-    peer::{Class, ErrorCode, RequestError, Target},
+    peer::{Class, ErrorCode, Lane, RequestError, Target},
 };
 use pacsvault_proto::v1::{self, archive_client::ArchiveClient};
 use pacsvault_security::tls::SERVER_NAME;
@@ -30,7 +30,6 @@ use crate::{
     client::TonicPeer,
     fault::{fault_of, invalid, status_of},
     link::{Link, Sent},
-    methods::Lane,
 };
 
 /// One of our links in the form that generated clients want.

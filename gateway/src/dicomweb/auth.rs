@@ -16,6 +16,7 @@ use axum::{
 };
 use bytes::Bytes;
 use hyper::body::{Frame, SizeHint};
+use pacsvault_authz::{GrantScope, Permission, policy::grants_allow};
 use pacsvault_model::wire::v1;
 use pacsvault_ports::trail::{Actor, Trail};
 use pacsvault_security::gate::{Gate, sign_in_person, sign_out_person};
@@ -90,7 +91,7 @@ pub async fn sign_in(
 /// Who is signed in, and what the head of the page offers them.
 pub async fn account(State(shared): State<Shared>) -> Result<Response, Failure> {
     let known = shared.gateway.client.call(v1::CheckAccessRequest::default()).await?;
-    let emergency = known.grants.iter().flat_map(|grant| &grant.roles).any(|role| role == "emergency");
+    let emergency = grants_allow(&known.grants, Permission::EMERGENCY, GrantScope::Anywhere);
     let told = json!({"subject": known.subject, "emergency": emergency, "provider": known.oidc.is_some()});
     Ok(([(header::CONTENT_TYPE, "application/json")], told.to_string()).into_response())
 }

@@ -13,6 +13,7 @@ use std::{
     time::Duration,
 };
 
+use pacsvault_authz::dimse::{Operation, allows};
 use pacsvault_dicom::{
     pdu::{Answered, Event, Incoming, PDU_BYTES, Proposed, Rejection, Terms},
     sop_class::{RETIRED, STORAGE},
@@ -39,7 +40,7 @@ use super::{
     store::StoreService,
 };
 use crate::{
-    config::{Peer, Right},
+    config::Peer,
     gateway::Gateway,
     net::{limiter::PreAuthLimiter, tls},
 };
@@ -195,7 +196,7 @@ async fn agree<S: AsyncRead + AsyncWrite + Send + Unpin + 'static>(
         terms.foreign
     } else if config.dicom.check_title && terms.called != config.dicom.title {
         Some(Rejection::CALLED)
-    } else if peer.may.is_empty() || (peer.needs_tls && !with_tls) {
+    } else if !allows(&peer.may, Operation::Associate) || (peer.needs_tls && !with_tls) {
         Some(Rejection::CALLING)
     } else if place.is_none() {
         Some(Rejection::BUSY)
@@ -267,14 +268,16 @@ fn answer(terms: &Terms, peer: &Peer) -> Terms {
 
 /// The transfer syntax for a context, or why there is none: 3 the class, 4 the syntaxes (`SPEC: PS3.8 §9.3.3.2`).
 fn choose(proposed: &Proposed, peer: &Peer, is_provider: bool) -> Result<String, u8> {
-    let may = |right| peer.may.contains(&right);
+    let may = |operation| allows(&peer.may, operation);
     let query = QUERIES.iter().find(|(uid, ..)| *uid == proposed.class);
     let allowed = match query {
         _ if proposed.class == ECHO => true,
-        _ if proposed.class == COMMITMENT => may(Right::Store),
-        Some((.., field::FIND)) => may(Right::Query),
-        Some(_) => may(Right::Retrieve),
-        None if is_storage(&proposed.class, peer.private) => may(Right::Store) || (is_provider && may(Right::Retrieve)),
+        _ if proposed.class == COMMITMENT => may(Operation::StorageCommitment),
+        Some((.., field::FIND)) => may(Operation::Find),
+        Some(_) => may(Operation::Retrieve),
+        None if is_storage(&proposed.class, peer.private) => {
+            may(Operation::Store) || (is_provider && may(Operation::Retrieve))
+        }
         None => false,
     };
     if !allowed {
@@ -328,7 +331,7 @@ impl Service for Services {
             let is_query = |field: u16| QUERIES.iter().any(|(uid, _, serves)| *uid == class && *serves == field);
             match asked {
                 field::ECHO => request.answer(&request.command.answer(status::SUCCESS)).await,
-                field::STORE if is_storage(&class, self.peer.private) && self.peer.may.contains(&Right::Store) => {
+                field::STORE if is_storage(&class, self.peer.private) && allows(&self.peer.may, Operation::Store) => {
                     self.store.store(request).await
                 }
                 field::FIND if is_query(asked) => self.find.find(request).await,
@@ -347,6 +350,8 @@ impl Service for Services {
 
 #[cfg(test)]
 mod tests {
+    use pacsvault_authz::dimse::Right;
+
     use super::*;
     use crate::config::Commitment;
 

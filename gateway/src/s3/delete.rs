@@ -6,12 +6,12 @@
 use std::time::Duration;
 
 use futures::{StreamExt, stream};
+use pacsvault_authz::{Permission, policy::bucket_grants_allow};
 use pacsvault_model::{
     catalog::{Command, CommittedVersion, Outcome, buckets::Kind},
     documents::DELETE_MARKER,
     ids::ObjectKey,
     limits::{COMMANDS_PER_ENTRY_MAX, LIST_ROWS_MAX},
-    policy::key_pair::reaches,
     wire::v1,
 };
 use pacsvault_ports::peer::accepted;
@@ -150,9 +150,7 @@ async fn remove_in_time(context: &RequestContext, sealed: &CommittedVersion) -> 
 
 /// Where there is nothing to delete, the vault is not asked. Who may not delete is refused all the same.
 fn check_may_delete(context: &RequestContext, bucket: &str) -> S3Result<()> {
-    let grants = context.grants().filter(|grant| reaches(grant, bucket));
-    let may = grants.flat_map(|grant| &grant.roles).any(|role| role == "curator");
-    if may {
+    if bucket_grants_allow(context.grants(), Permission::DELETE, bucket) {
         Ok(())
     } else {
         Err(s3_error!(

@@ -1,38 +1,34 @@
-//! How far the way back is open: backups, drills, media and the trash at a glance, and what of it asks for somebody to act.
+//! The status of backups, restore tests, offline media and the trash, and the warnings that follow from it.
 //!
-//! **Invariants.** Nothing is remembered. A cluster that never had a backup gets no warning: each new one would fail its own status.
-//! The console and a metric tell of that.
+//! **Invariants.** The status is computed from the catalog on each request. A cluster that has never had a backup produces no
+//! warning, because otherwise every new cluster would report a problem. The console and a metric show that condition.
 
+use pacsvault_authz::GrantScope;
 use pacsvault_catalog::backup::reports;
 use pacsvault_model::{
-    catalog::reports::State,
+    catalog::reports::{State, is_filling},
     ids::{Span, WallMillis},
-    policy::{Need, Within},
     wire::v1,
 };
-use pacsvault_ports::peer::{Class, ErrorCode, RequestError, Warning};
+use pacsvault_ports::peer::{Class, ErrorCode, Method, RequestError, Warning};
 
-use crate::{Error, Governance, guard::Asking};
+use crate::{context::RequestContext, error::Error, local::LocalNode};
 
-impl Asking<'_> {
-    pub(crate) async fn protection(&self) -> Result<v1::GetProtectionStatusResponse, Error> {
-        self.require_within(Need::STATUS, Within::Anywhere, None).await?;
-        self.catch_up().await;
-        self.governance.protection()
-    }
+pub async fn get_protection_status(context: &RequestContext<'_>) -> Result<v1::GetProtectionStatusResponse, Error> {
+    context.require_within(Method::Protection.permission(), GrantScope::Anywhere, None).await?;
+    context.catch_up().await;
+    status(context.node)
 }
 
-impl Governance {
-    /// As this node's replica has it.
-    pub(crate) fn protection(&self) -> Result<v1::GetProtectionStatusResponse, Error> {
-        let replica = self.replica()?;
-        let none = || RequestError::new(Class::Retry, ErrorCode::NotMember, "this node is not a cluster member yet");
-        Ok(reports::protection(replica.view().as_ref(), replica.layout().ok_or_else(none)?.as_ref(), self.now()?)?)
-    }
+/// Returns the status according to this node's replica.
+pub fn status(node: &LocalNode) -> Result<v1::GetProtectionStatusResponse, Error> {
+    let replica = node.replica()?;
+    let none = || RequestError::new(Class::Retry, ErrorCode::NotMember, "this node is not a cluster member yet");
+    Ok(reports::protection(replica.view().as_ref(), replica.layout().ok_or_else(none)?.as_ref(), node.now()?)?)
 }
 
 /// On what of it an operator must act.
-pub(crate) fn warnings(all: &v1::GetProtectionStatusResponse) -> Vec<Warning> {
+pub fn warnings(all: &v1::GetProtectionStatusResponse) -> Vec<Warning> {
     let runs = all.reports.iter().filter_map(|record| of_run(record, WallMillis(all.now_millis)));
     runs.chain(all.media.as_ref().and_then(of_media)).chain(all.trash.iter().filter_map(of_window)).collect()
 }
@@ -86,6 +82,5 @@ fn of_window(window: &v1::TrashStatus) -> Option<Warning> {
     );
     let action = "review the deletions with `pacsvault audit show --action delete`; if they were intended, wait for \
                   the trash to expire or raise the limit with `pacsvault trash configure --max-size SIZE`";
-    pacsvault_model::catalog::reports::is_filling(window)
-        .then(|| Warning::new(ErrorCode::TrashNearlyFull, text, action))
+    is_filling(window).then(|| Warning::new(ErrorCode::TrashNearlyFull, text, action))
 }

@@ -22,7 +22,7 @@ use pacsvault_model::{
     wire::{Invalid, Parsed, raw, v1},
 };
 
-use crate::Error;
+use crate::error::Error;
 
 const STUDY_DATE: u32 = 0x0008_0020;
 const SOP_CLASS: u32 = 0x0008_0016;

@@ -1,16 +1,18 @@
-//! Shares: making and listing them, and all that a request with the secret of one is answered.
+//! Share links: their creation and listing, and all requests that present the secret of a link.
 //!
 //! **Invariants.**
-//! - A secret only narrows. The certificate that shows it must be able to read the tenant, and is answered nothing but what is named in
-//!   `Visit::answer`, whatever else it may.
-//! - That is each image that the share [covers](Record::covers) and that is current now as it was then, and the two documents that a
-//!   gateway needs to show them. No search is answered, so no total and no row of a patient can tell of anything else.
-//! - Nothing is shown unless the study shows the patient whom it showed when it was shared, and nobody else. That is looked at after the
-//!   answer was made: a change in between cannot get past it.
+//! - A secret can only reduce access. The certificate that presents it must be able to read the tenant. Whatever other
+//!   permissions that certificate has, only the requests that `Visit::answer` names are answered.
+//! - A link exposes each instance that the share [covers](Record::covers) and that was current when the link was created and
+//!   still is, and the two documents that a gateway needs to display them. Searches are denied, so that no count or patient
+//!   row can disclose other data.
+//! - No data is returned unless the study still belongs to exactly the patient to whom it belonged when it was shared. This is
+//!   checked after the reply has been built, so that a concurrent change cannot bypass the check.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
+use pacsvault_authz::Requester;
 use pacsvault_catalog::{
     history, objects,
     shares::{self, Record},
@@ -26,17 +28,18 @@ use pacsvault_model::{
     },
     documents::{CORRECTION, SERIES_INDEX},
     ids::{Date, Digest, Extent, WallMillis, WriteId},
-    policy::{Asker, Need},
     wire::{Invalid, text, v1},
 };
 use pacsvault_ports::{
-    peer::{Class, ErrorCode, Freshness, List, Reply, Request, RequestError, Scope},
+    peer::{Class, ErrorCode, Freshness, List, Method, Reply, Request, RequestError, Scope},
     trail::Actor,
 };
 
 use crate::{
-    Error, Governance, denied,
-    guard::{Asking, collection_of},
+    content::collection_of,
+    context::RequestContext,
+    error::{Error, denied},
+    local::LocalNode,
     rules,
 };
 
@@ -44,7 +47,7 @@ use crate::{
 const PAGE_SHARES: usize = 500;
 
 /// Whether `actor` shows the secret of a share.
-pub(crate) fn is_share(actor: &Actor) -> bool {
+pub fn is_share(actor: &Actor) -> bool {
     actor.token.starts_with(SECRET_PREFIX)
 }
 
@@ -105,106 +108,98 @@ fn summary(record: &Record, state: State) -> v1::ShareSummary {
     }
 }
 
-impl Governance {
-    fn share(&self, digest: Digest) -> Result<Option<Record>, Error> {
-        Ok(shares::by_digest(self.view()?.as_ref(), digest)?)
-    }
+fn find_share(node: &LocalNode, digest: Digest) -> Result<Option<Record>, Error> {
+    Ok(shares::by_digest(node.view()?.as_ref(), digest)?)
 }
 
-impl Asking<'_> {
-    pub(crate) async fn create_share(&self, asked: v1::CreateShareRequest) -> Result<v1::ShareSummary, Error> {
-        let v1::CreateShareRequest { scope: extent, digest, recipient, series, download, duration_ms: lasts_ms } =
-            asked;
-        let purpose = self.actor.as_ref().map(|actor| actor.purpose.clone()).unwrap_or_default();
-        let asked = v1::Share {
-            scope: extent,
-            digest,
-            series,
-            download,
-            purpose,
-            duration_ms: lasts_ms,
-            ..v1::Share::default()
-        };
-        let (governance, mut share) = (self.governance, Share::try_from(asked)?);
-        self.require(Need::CURATE.to("share"), Some(&share.study)).await?;
-        share.recipient = self.sealed_line("recipient", &share.study.tenant, &recipient)?;
-        share.patient = self.patient_to_share(&share).await?;
-        let digest = share.digest;
-        governance.propose(self.origin()?, vec![Govern::Share(Box::new(share)).into()]).await?;
-        governance.confirm().await?;
-        let record = governance
-            .share(digest)?
-            .ok_or_else(|| denied("the study was erased while the share link was being created"))?;
-        Ok(v1::ShareSummary { recipient, ..summary(&record, State::of(&record, governance.now()?)) })
-    }
+pub async fn create_share(
+    context: &RequestContext<'_>,
+    request: v1::CreateShareRequest,
+) -> Result<v1::ShareSummary, Error> {
+    let v1::CreateShareRequest { scope: extent, digest, recipient, series, download, duration_ms: lasts_ms } = request;
+    let purpose = context.actor.as_ref().map(|actor| actor.purpose.clone()).unwrap_or_default();
+    let request =
+        v1::Share { scope: extent, digest, series, download, purpose, duration_ms: lasts_ms, ..v1::Share::default() };
+    let (node, mut share) = (context.node, Share::try_from(request)?);
+    context.require(Method::CreateShare.permission(), Some(&share.study)).await?;
+    share.recipient = context.encrypt_text("recipient", &share.study.tenant, &recipient)?;
+    share.patient = patient_to_share(context, &share).await?;
+    let digest = share.digest;
+    node.propose(context.origin()?, vec![Govern::Share(Box::new(share)).into()]).await?;
+    node.confirm().await?;
+    let record = find_share(node, digest)?
+        .ok_or_else(|| denied("the study was erased while the share link was being created"))?;
+    Ok(v1::ShareSummary { recipient, ..summary(&record, State::of(&record, node.now()?)) })
+}
 
-    /// The one patient of a study that has all the series of `share`.
-    async fn patient_to_share(&self, share: &Share) -> Result<Bytes, Error> {
-        let (governance, extent, wanted) = (self.governance, share.study.clone(), share.series.clone());
-        let study = extent.study().cloned().ok_or_else(|| Invalid::new("scope", "must identify a study"))?;
-        let keyring = governance.parts.keys.to_read()?;
-        // It waits for what is staged: that may be acknowledged.
-        let (tenant, scope, freshness) = (extent.tenant.clone(), Scope::Study(study.clone()), Freshness::Linearizable);
-        governance.ask(List { tenant, scope, page_token: Vec::new(), rows_max: 1, freshness }).await?;
-        let patient = governance.scan(move |view| {
-            let groups = studies::series_groups(view, &extent.tenant, &study)?;
-            let missing = wanted.iter().find(|series| groups.iter().all(|group| group.series != **series));
-            if groups.is_empty() || missing.is_some() {
-                let series = missing.map(|series| format!("series {series} of ")).unwrap_or_default();
-                let text = format!("no instances found in {series}{extent}; search for studies with `pacsvault find`");
-                return Err(RequestError::new(Class::NotFound, ErrorCode::NotFound, text).into());
-            }
-            let mut patients = rules::shown(view, &keyring, &extent)?;
-            if patients.len() > 1 {
-                let text = format!(
-                    "cannot share {extent}: it contains instances of more than one patient; correct or delete those \
-                     instances first"
-                );
-                return Err(RequestError::new(Class::Reject, ErrorCode::Rejected, text).into());
-            }
-            Ok(patients.pop().unwrap_or_default())
-        });
-        patient.await
-    }
-
-    pub(crate) async fn list_shares(&self, asked: v1::ListSharesRequest) -> Result<v1::ListSharesResponse, Error> {
-        let extent: Extent = text("scope", &asked.scope)?;
-        // Who gets a study is nothing for operators.
-        let need = Need::of("list-shares", &["curator", "auditor"]);
-        self.require(need, Some(&extent)).await?;
-        let (keyring, now) = (self.governance.parts.keys.to_read()?, self.governance.now()?);
-        self.record(self.accessed(need.action, [extent.clone()])).await?;
-        let reply = self.governance.scan(move |view| {
-            let (records, next) = shares::page(view, &extent, &asked.page_token, PAGE_SHARES)?;
-            let told = |record: &Record| {
-                let recipient = keyring.open_reason(&extent.tenant, &record.share.recipient).unwrap_or_default();
-                Ok(v1::ShareSummary { recipient, ..summary(record, State::with_study(view, &keyring, record, now)?) })
-            };
-            let shares = records.iter().map(told).collect::<Result<_, Error>>()?;
-            Ok(v1::ListSharesResponse { shares, next_page_token: next.into() })
-        });
-        reply.await
-    }
-
-    /// Answers a request that shows the secret with this digest.
-    pub(crate) async fn answer_share(self, digest: Digest, request: Request) -> Result<Reply, Error> {
-        let governance = self.governance;
-        // A gateway opens the share for each request of a browser, and so hears of a revocation at once.
-        if matches!(request, Request::OpenShare(_)) || governance.share(digest)?.is_none() {
-            self.catch_up().await;
+/// The one patient of a study that has all the series of `share`.
+async fn patient_to_share(context: &RequestContext<'_>, share: &Share) -> Result<Bytes, Error> {
+    let (node, extent, wanted) = (context.node, share.study.clone(), share.series.clone());
+    let study = extent.study().cloned().ok_or_else(|| Invalid::new("scope", "must identify a study"))?;
+    let keyring = node.parts.keys.to_read()?;
+    // It waits for what is staged: that may be acknowledged.
+    let (tenant, scope, freshness) = (extent.tenant.clone(), Scope::Study(study.clone()), Freshness::Linearizable);
+    node.ask(List { tenant, scope, page_token: Vec::new(), rows_max: 1, freshness }).await?;
+    let patient = node.scan(move |view| {
+        let groups = studies::series_groups(view, &extent.tenant, &study)?;
+        let missing = wanted.iter().find(|series| groups.iter().all(|group| group.series != **series));
+        if groups.is_empty() || missing.is_some() {
+            let series = missing.map(|series| format!("series {series} of ")).unwrap_or_default();
+            let text = format!("no instances found in {series}{extent}; search for studies with `pacsvault find`");
+            return Err(RequestError::new(Class::NotFound, ErrorCode::NotFound, text).into());
         }
-        // A secret of no share names nobody, and is only counted.
-        let record = governance.share(digest)?.ok_or_else(|| denied("the share link is not valid"))?;
-        self.require(Need::READ, Some(&record.share.study)).await?;
-        let asker = Asker { door: Some(format!("share/{}", record.id())), ..self.asker };
-        let actor = Some(Arc::new(Actor { purpose: record.share.purpose.clone(), ..Actor::default() }));
-        Visit { asking: Asking { governance, caller: self.caller, asker, actor }, record }.answer(request).await
+        let mut patients = rules::shown(view, &keyring, &extent)?;
+        if patients.len() > 1 {
+            let text = format!(
+                "cannot share {extent}: it contains instances of more than one patient; correct or delete those \
+                 instances first"
+            );
+            return Err(RequestError::new(Class::Reject, ErrorCode::Rejected, text).into());
+        }
+        Ok(patients.pop().unwrap_or_default())
+    });
+    patient.await
+}
+
+pub async fn list_shares(
+    context: &RequestContext<'_>,
+    request: v1::ListSharesRequest,
+) -> Result<v1::ListSharesResponse, Error> {
+    let extent: Extent = text("scope", &request.scope)?;
+    let permission = Method::ListShares.permission();
+    context.require(permission, Some(&extent)).await?;
+    let (keyring, now) = (context.node.parts.keys.to_read()?, context.node.now()?);
+    context.record(context.accessed(permission.action, [extent.clone()])).await?;
+    let reply = context.node.scan(move |view| {
+        let (records, next) = shares::page(view, &extent, &request.page_token, PAGE_SHARES)?;
+        let told = |record: &Record| {
+            let recipient = keyring.open_reason(&extent.tenant, &record.share.recipient).unwrap_or_default();
+            Ok(v1::ShareSummary { recipient, ..summary(record, State::with_study(view, &keyring, record, now)?) })
+        };
+        let shares = records.iter().map(told).collect::<Result<_, Error>>()?;
+        Ok(v1::ListSharesResponse { shares, next_page_token: next.into() })
+    });
+    reply.await
+}
+
+/// Answers a request that shows the secret with this digest.
+pub async fn answer_share(context: RequestContext<'_>, digest: Digest, request: Request) -> Result<Reply, Error> {
+    let node = context.node;
+    // A gateway opens the share for each request of a browser, and so hears of a revocation at once.
+    if matches!(request, Request::OpenShare(_)) || find_share(node, digest)?.is_none() {
+        context.catch_up().await;
     }
+    // A secret of no share names nobody, and is only counted.
+    let record = find_share(node, digest)?.ok_or_else(|| denied("the share link is not valid"))?;
+    context.require(Method::OpenShare.permission(), Some(&record.share.study)).await?;
+    let requester = Requester { client: Some(format!("share/{}", record.id())), ..context.requester };
+    let actor = Some(Arc::new(Actor { purpose: record.share.purpose.clone(), ..Actor::default() }));
+    Visit { context: RequestContext { node, caller: context.caller, requester, actor }, record }.answer(request).await
 }
 
 /// One request by the holder of a link. The audit log calls them `share/ID`.
 struct Visit<'a> {
-    asking: Asking<'a>,
+    context: RequestContext<'a>,
     record: Record,
 }
 
@@ -222,28 +217,28 @@ impl Visit<'_> {
             Request::GetShard(it) => ("read", self.is_of_study(it.id.instance).await?),
             _ => (if request.only_reads() { "read" } else { "modify" }, false),
         };
-        self.check(action, State::of(&self.record, self.asking.governance.now()?)).await?;
+        self.check(action, State::of(&self.record, self.context.node.now()?)).await?;
         if !is_within || request.as_of().is_some() {
             return Err(self.refuse(action, "not valid for this request").await);
         }
         match request {
             // Its record was made with the lookup, and the holder of a shard may have no keys.
-            Request::GetShard(_) => self.asking.pass(request).await,
+            Request::GetShard(_) => self.context.pass(request).await,
             Request::OpenShare(open) => {
                 self.check_study(action).await?;
                 if open.download {
                     // One record a minute tells downloads apart, and lets no stranger fill the log.
-                    let minute = WallMillis(self.asking.governance.now()?.0 / 60_000 * 60_000);
+                    let minute = WallMillis(self.context.node.now()?.0 / 60_000 * 60_000);
                     let recipient = format!("download at {}", Date(minute));
-                    self.asking.record(Accessed { recipient, ..self.accessed(action) }).await?;
+                    self.context.record(Accessed { recipient, ..self.accessed(action) }).await?;
                 }
                 Ok(Reply::OpenShare(summary(&self.record, State::Open).into()))
             }
             _ => {
-                let (whole, record) = (self.asking.pass(request).await?, self.record.clone());
-                let reply = self.asking.governance.scan(move |view| narrowed(view, &record, whole)).await?;
+                let (whole, record) = (self.context.pass(request).await?, self.record.clone());
+                let reply = self.context.node.scan(move |view| narrowed(view, &record, whole)).await?;
                 self.check_study(action).await?;
-                self.asking.record(self.accessed(action)).await?;
+                self.context.record(self.accessed(action)).await?;
                 Ok(reply)
             }
         }
@@ -251,18 +246,18 @@ impl Visit<'_> {
 
     /// Whether the shards of this attempt are the study's. Their ids come from lookups, which decide about the rest.
     async fn is_of_study(&self, instance: WriteId) -> Result<bool, Error> {
-        let found = || Ok::<_, Error>(objects::by_instance(self.asking.governance.view()?.as_ref(), instance)?);
+        let found = || Ok::<_, Error>(objects::by_instance(self.context.node.view()?.as_ref(), instance)?);
         if found()?.is_none() {
-            self.asking.catch_up().await;
+            self.context.catch_up().await;
         }
         Ok(found()?.is_some_and(|sealed| Extent::of(&sealed.commit.key) == self.record.share.study))
     }
 
     /// Refuses unless the share is open, by all that this replica has now.
     async fn check_study(&self, action: &str) -> Result<(), Error> {
-        let (governance, digest) = (self.asking.governance, self.record.share.digest);
-        let (keyring, now) = (governance.parts.keys.to_read()?, governance.now()?);
-        let state = governance.scan(move |view| match shares::by_digest(view, digest)? {
+        let (node, digest) = (self.context.node, self.record.share.digest);
+        let (keyring, now) = (node.parts.keys.to_read()?, node.now()?);
+        let state = node.scan(move |view| match shares::by_digest(view, digest)? {
             Some(record) => State::with_study(view, &keyring, &record, now),
             None => Ok(State::Revoked),
         });
@@ -275,12 +270,12 @@ impl Visit<'_> {
 
     /// The record is about the shared study, whatever was asked for: a stranger writes into the custody of no other.
     async fn refuse(&self, action: &str, why: &str) -> Error {
-        self.asking.record_refusal(Accessed { recipient: why.to_owned(), ..self.accessed(action) }).await;
+        self.context.record_denial(Accessed { recipient: why.to_owned(), ..self.accessed(action) }).await;
         denied(format!("share link {} is {why}", self.record.id()))
     }
 
     fn accessed(&self, action: &str) -> Accessed {
-        self.asking.accessed(action, [self.record.share.study.clone()])
+        self.context.accessed(action, [self.record.share.study.clone()])
     }
 }
 

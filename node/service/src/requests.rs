@@ -125,7 +125,7 @@ impl Node {
                 self.prove(volume, shards).await.map(Reply::VerifyShards)
             }
             Request::For { node, request } => self.pass_on(&node, *request).await,
-            _ => Err(RequestError::new(
+            pacsvault_ports::governance_request!() => Err(RequestError::new(
                 Class::Reject,
                 ErrorCode::Unsupported,
                 "this node does not support the request; upgrade the node",

@@ -8,10 +8,10 @@ use axum::{
     extract::{RawQuery, State},
     response::Response,
 };
+use pacsvault_authz::{GrantScope, Permission, policy::grants_allow};
 use pacsvault_model::{
     ids::{LogIndex, Tenant},
     limits::LIST_ROWS_MAX,
-    policy::ALL,
     wire::v1,
 };
 use pacsvault_ports::peer::{Freshness, List, RequestError, Scope};
@@ -42,10 +42,8 @@ pub(super) async fn list(State(console): State<Arc<Console>>, RawQuery(query): R
 
 /// `None` for who may not see them. Their roles are looked at first: a refusal would be entered in the audit log.
 async fn key_pairs(console: &Console, tenant: &Tenant) -> Result<Option<Vec<Value>>, RequestError> {
-    let shows_policy = |grant: &v1::Grant| {
-        grant.tenant == ALL && grant.roles.iter().any(|role| role == "operator" || role == "auditor")
-    };
-    if !console.ask(Box::<v1::CheckAccessRequest>::default()).await?.grants.iter().any(shows_policy) {
+    let grants = console.ask(Box::<v1::CheckAccessRequest>::default()).await?.grants;
+    if !grants_allow(&grants, Permission::VIEW_ACCESS_KEYS, GrantScope::Cluster) {
         return Ok(None);
     }
     let policy =

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{Need, Policy, Within, check_label, ensure};
+use super::{Policy, check_label, ensure};
 use crate::{
     encoding::{Parsed, text, v1},
     ids::{BucketName, STUDIES, Tenant},
@@ -23,30 +23,11 @@ impl Policy {
     pub fn key_pair(&self, id: &str) -> Option<&v1::AccessKey> {
         self.0.access_keys.iter().find(|pair| pair.id == id && !self.is_revoked(&subject_of(pair)))
     }
-
-    /// Whether the key pair of this name has one of the roles that `need` asks for.
-    pub(super) fn key_pair_may(&self, name: &str, need: Need, within: Within<'_>) -> bool {
-        let Some(pair) = self.0.access_keys.iter().find(|pair| pair.name == name) else { return false };
-        let (tenant, bucket) = match within {
-            Within::Anywhere => (pair.tenant.as_str(), None),
-            Within::Tenant(tenant) => (tenant.as_str(), Some(STUDIES)),
-            Within::Bucket(tenant, bucket) => (tenant.as_str(), Some(bucket.as_str())),
-            Within::Cluster => return false,
-        };
-        let reaching = pair.grants.iter().filter(|grant| bucket.is_none_or(|bucket| reaches(grant, bucket)));
-        pair.tenant == tenant && reaching.flat_map(|grant| &grant.roles).any(|role| need.roles.contains(&role.as_str()))
-    }
 }
 
 /// As the audit log names it.
 pub fn subject_of(pair: &v1::AccessKey) -> String {
     format!("{S3}/{}", pair.name)
-}
-
-/// Whether a grant is for this bucket.
-pub fn reaches(grant: &v1::BucketGrant, bucket: &str) -> bool {
-    let begins = |start| bucket != STUDIES && bucket.starts_with(start);
-    grant.bucket == bucket || grant.bucket.strip_suffix('*').is_some_and(begins)
 }
 
 fn check_grant(grant: &v1::BucketGrant) -> Parsed<()> {

@@ -1,4 +1,4 @@
-//! Holds, dates, the trash, the second person and the audit log, in `apply`; and what the policy lets key pairs do.
+//! Holds, dates, the trash, the second person and the audit log, in `apply`.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use pacsvault_catalog::{
@@ -19,7 +19,7 @@ use pacsvault_model::{
     },
     ids::{Extent, LogIndex, ShardIndex, StripeIndex, VersionNumber, WallMillis},
     origin::Origin,
-    policy::{Asker, Denial, Need, Policy, Within},
+    policy::Policy,
     wire::{Proposal, raw, v1},
 };
 
@@ -361,62 +361,4 @@ fn until_version_5_is_in_force_a_bucket_is_written_as_the_release_before_does() 
         replica.machine.digest().to_string(),
         "5f7090d3e1e2aae0a58c11ec80b19cbb8d29ef5904339132f614b562de3c6df9"
     );
-}
-
-/// The first policy, with the key pair `pacs` of the tenant `main`.
-fn with_key_pair(grants: &[(&str, &str)]) -> v1::Policy {
-    let grant = |&(bucket, role): &(&str, &str)| v1::BucketGrant { bucket: bucket.into(), roles: vec![role.into()] };
-    let (name, id, encrypted_secret, tenant) = ("pacs".into(), "AKID".into(), "00".into(), "main".into());
-    let pair = v1::AccessKey { name, id, encrypted_secret, tenant, grants: grants.iter().map(grant).collect() };
-    v1::Policy { access_keys: vec![pair], ..Policy::first().message().clone() }
-}
-
-fn decide(policy: &v1::Policy, door: &str, need: Need, extent: &str) -> Result<(), Denial> {
-    let (policy, extent) = (Policy::try_from(policy.clone()).expect("sound"), extent.parse::<Extent>().ok());
-    let door = Some(door.to_owned()).filter(|door| !door.is_empty());
-    let asker = Asker { principal: "gateway/main".parse().expect("a principal"), door, person: None };
-    policy.decide(&asker, need, extent.as_ref().map_or(Within::Cluster, Within::of))
-}
-
-#[test]
-fn a_key_pair_has_its_roles_in_its_buckets_and_nowhere_else() {
-    let policy = with_key_pair(&[("*", "reader"), ("pacs-*", "writer"), ("old", "curator"), ("old", "operator")]);
-    let needs = [Need::READ, Need::STORE, Need::DELETE, Need::BYPASS_GOVERNANCE, Need::CONTROL, Need::AUDIT];
-    for (extent, allowed) in [
-        ("main/@other", "r....."),
-        ("main/@pacs-1", "rw...."),
-        ("main/@pacs", "r....."),
-        ("main/@old", "r.db.."),
-        ("main/@older", "r....."),
-        ("main/@studies", "......"),
-        ("main/1.2", "......"),
-        ("main", "......"),
-        ("lab/@old", "......"),
-        ("", "......"),
-    ] {
-        let told = needs.map(|need| decide(&policy, "s3/pacs", need, extent).is_ok());
-        assert!(told.into_iter().eq(allowed.chars().map(|mark| mark != '.')), "{extent}: {told:?}");
-    }
-    for door in ["s3/unknown", "ae/pacs", ""] {
-        assert!(decide(&policy, door, Need::BYPASS_GOVERNANCE, "main/@old").is_err(), "{door}");
-    }
-}
-
-#[test]
-fn studies_are_only_read_and_only_by_a_grant_that_names_them() {
-    let policy = with_key_pair(&[("studies", "reader"), ("stud*", "writer"), ("*", "curator")]);
-    let told = [Need::READ, Need::STORE, Need::DELETE].map(|need| decide(&policy, "s3/pacs", need, "main/1.2"));
-    assert_eq!(told.map(|it| it.is_ok()), [true, false, false]);
-    assert!(Policy::try_from(with_key_pair(&[("studies", "writer")])).is_err());
-}
-
-#[test]
-fn a_key_pair_may_no_more_than_its_gateway_and_nothing_once_it_is_revoked() {
-    let mut policy = with_key_pair(&[("*", "reader"), ("*", "writer"), ("*", "operator")]);
-    policy.grants.iter_mut().filter(|grant| grant.subject == "gateway/*").for_each(|grant| grant.roles.truncate(1));
-    let may = |policy: &v1::Policy, need| decide(policy, "s3/pacs", need, "main/@old").is_ok();
-    assert_eq!([Need::READ, Need::STORE, Need::BYPASS_GOVERNANCE].map(|it| may(&policy, it)), [true, false, false]);
-    for revoked in ["s3/pacs", "s3/*", "gateway/main"] {
-        assert!(!may(&v1::Policy { blocked: vec![revoked.into()], ..policy.clone() }, Need::READ), "{revoked}");
-    }
 }

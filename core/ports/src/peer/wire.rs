@@ -1,7 +1,8 @@
-//! Questions and answers as messages of the schema; see [`pacsvault_model::wire`].
+//! Conversions between the validated message types and their protobuf messages. See [`pacsvault_model::wire`].
 
 use pacsvault_model::{
     catalog::{command::Attribute, query::Scope},
+    codes::ErrorCode,
     ids::{ClusterId, Digest, Incarnation, LogIndex, NodeId, Term, Uid, VolumeId, WallMillis},
     limits::LIST_ROWS_MAX,
     wire::{
@@ -10,14 +11,12 @@ use pacsvault_model::{
     },
 };
 
-use crate::{
-    kv::CheckpointFile,
-    peer::{
-        Accepted, ErrorCode, Find, FindLevel, Found, FoundPage, Freshness, GetShard, InitCluster, JoinVia, Joined,
-        List, Locate, Located, Lookup, NodeStatus, PutShard, ShardData, ShardProof, SnapshotFiles, SnapshotRead,
-        Target, TransferLeader, VerifyShards, VolumeStatus, Warning,
-    },
+use super::messages::{
+    Accepted, Find, FindLevel, FindOutdated, Found, FoundPage, Freshness, GetShard, InitCluster, JoinVia, Joined, List,
+    Locate, Located, Lookup, NodeStatus, PutShard, ShardData, ShardProof, SnapshotFiles, SnapshotRead, Target,
+    TransferLeader, VerifyShards, VolumeStatus, Warning,
 };
+use crate::kv::CheckpointFile;
 
 impl From<Freshness> for v1::Freshness {
     fn from(freshness: Freshness) -> Self {
@@ -290,6 +289,19 @@ impl TryFrom<v1::FindResponse> for FoundPage {
             next_page_token: message.next_page_token.to_vec(),
             total: message.total,
         })
+    }
+}
+
+impl From<&FindOutdated> for v1::OutdatedRequest {
+    fn from(find: &FindOutdated) -> Self {
+        Self { newest: find.newest, after: raw(&find.after) }
+    }
+}
+
+impl TryFrom<v1::OutdatedRequest> for FindOutdated {
+    type Error = Invalid;
+    fn try_from(message: v1::OutdatedRequest) -> Parsed<Self> {
+        Ok(Self { newest: message.newest, after: message.after.to_vec() })
     }
 }
 

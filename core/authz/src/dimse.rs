@@ -1,0 +1,44 @@
+//! The DIMSE services that an application entity can use.
+//!
+//! The gateway's configuration assigns rights to each AE title. The gateway checks them when it negotiates an
+//! association, so that a modality learns about a missing right before it sends data. Nodes additionally apply the
+//! access policy to every request that the gateway sends for the subject `ae/TITLE`.
+
+use serde::Deserialize;
+
+/// A right that the gateway's configuration grants to an application entity.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Right {
+    /// Store instances and request storage commitment.
+    Store,
+    /// Search with C-FIND.
+    Query,
+    /// Retrieve instances, or have them sent to another application entity.
+    Retrieve,
+}
+
+/// An operation that an application entity requests.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Operation {
+    /// Open an association, which is sufficient for C-ECHO.
+    Associate,
+    /// Send instances with C-STORE.
+    Store,
+    /// Request storage commitment.
+    StorageCommitment,
+    /// Search with C-FIND.
+    Find,
+    /// Request instances with C-MOVE or C-GET, and receive them.
+    Retrieve,
+}
+
+/// Returns whether an application entity with `rights` can perform `operation`.
+pub fn allows(rights: &[Right], operation: Operation) -> bool {
+    match operation {
+        Operation::Associate => !rights.is_empty(),
+        Operation::Store | Operation::StorageCommitment => rights.contains(&Right::Store),
+        Operation::Find => rights.contains(&Right::Query),
+        Operation::Retrieve => rights.contains(&Right::Retrieve),
+    }
+}

@@ -1,0 +1,115 @@
+//! Permissions, and the policy roles that grant them.
+//!
+//! This is the only place that maps operations to policy roles.
+
+use pacsvault_model::{
+    ids::{BucketName, Extent, Tenant},
+    policy::{BACKUP, ROLES},
+};
+
+/// The requirements that the access policy must meet for one operation.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Permission {
+    /// The name of the operation in the audit log.
+    pub action: &'static str,
+    /// The requester must have at least one of these roles.
+    roles: &'static [&'static str],
+    /// Whether the operation requires recent multi-factor authentication or an unattended grant.
+    destructive: bool,
+}
+
+impl Permission {
+    /// View the cluster status. Any role is sufficient.
+    pub const STATUS: Self = Self::new("status", &ROLES);
+    /// Submit a proposal. Each of its commands requires its own permission in addition.
+    pub const PROPOSE: Self = Self::STATUS.for_action("modify");
+    /// Obtain the location and the encryption key of an object.
+    pub const READ: Self = Self::new("read", &["reader", "curator", BACKUP]);
+    /// List the objects in a bucket.
+    pub const LIST: Self = Self::READ.for_action("list");
+    /// Read an earlier state of the catalog, including objects that have since been deleted.
+    pub const READ_HISTORY: Self = Self::new("read", &["curator"]);
+    /// Read a specific earlier version of a bucket object. A backup needs this for objects that were deleted after it
+    /// listed them.
+    pub const READ_LISTED_VERSION: Self = Self::new("read", &["curator", BACKUP]);
+    /// List multipart uploads. Every role that can store a part or abort an upload must be able to find it again.
+    pub const LIST_UPLOADS: Self = Self::new("list", &["reader", "writer", "curator", BACKUP]);
+    /// Store an object.
+    pub const STORE: Self = Self::new("store", &["writer"]);
+    /// Begin, complete or abort a write that stores either an object or a correction.
+    pub const STORE_OR_CORRECT: Self = Self::new("store", &["writer", "curator"]);
+    /// Change the tags, retention date or legal hold of a bucket object without weakening its protection.
+    pub const UPDATE_OBJECT: Self = Self::new("update-object", &["writer", "curator"]);
+    /// Correct or restore a study, place a legal hold, or manage share links.
+    pub const CURATE: Self = Self::new("curate", &["curator"]);
+    /// Delete or erase data, or release a legal hold.
+    pub const DELETE: Self = Self { destructive: true, ..Self::new("delete", &["curator"]) };
+    /// Recall a study from the cold tier.
+    pub const RECALL: Self = Self::new("tier", &["reader", "curator", "operator"]);
+    /// View the reasons why studies are retained.
+    pub const EXPLAIN: Self = Self::new("explain", &["curator", "auditor", "operator", BACKUP]);
+    /// View the same by patient. Operators must not learn whether a person is a patient.
+    pub const EXPLAIN_PATIENT: Self = Self::new("explain", &["curator", "auditor"]);
+    /// List share links. Operators must not learn who receives a study.
+    pub const LIST_SHARES: Self = Self::new("list-shares", &["curator", "auditor"]);
+    /// Read the audit log.
+    pub const AUDIT: Self = Self::new("read-audit", &["auditor", BACKUP]);
+    /// Read the complete access policy.
+    pub const READ_POLICY: Self = Self::new("read-policy", &["operator", "auditor", BACKUP]);
+    /// View the access keys in the console.
+    pub const VIEW_ACCESS_KEYS: Self = Self::new("read-policy", &["operator", "auditor"]);
+    /// Report the result of a backup, a restore test or a media verification.
+    pub const REPORT: Self = Self::new("report", &["operator", BACKUP]);
+    /// Manage nodes, volumes, profiles and encryption keys.
+    pub const OPERATE: Self = Self::new("operate", &["operator"]);
+    /// Change the access policy, empty the trash, or remove a node.
+    pub const CONTROL: Self = Self { destructive: true, ..Self::OPERATE };
+    /// Override Object Lock in governance mode.
+    pub const BYPASS_GOVERNANCE: Self = Self::CONTROL.for_action("bypass-governance");
+    /// Request emergency access.
+    pub const EMERGENCY: Self = Self::new("emergency", &["emergency"]);
+
+    const fn new(action: &'static str, roles: &'static [&'static str]) -> Self {
+        Self { action, roles, destructive: false }
+    }
+
+    /// Returns the same requirements under a different name in the audit log.
+    #[must_use]
+    pub const fn for_action(self, action: &'static str) -> Self {
+        Self { action, ..self }
+    }
+
+    /// Returns the policy roles that grant the permission.
+    pub fn roles(self) -> &'static [&'static str] {
+        self.roles
+    }
+
+    /// Returns whether the operation requires recent multi-factor authentication or an unattended grant.
+    pub fn is_destructive(self) -> bool {
+        self.destructive
+    }
+
+    pub(crate) fn is_granted_by(self, roles: &[String]) -> bool {
+        roles.iter().any(|role| self.roles.contains(&role.as_str()))
+    }
+}
+
+/// The scope in which a role must have been granted.
+#[derive(Debug, Clone, Copy)]
+pub enum GrantScope<'a> {
+    /// In at least one tenant.
+    Anywhere,
+    /// In this tenant.
+    Tenant(&'a Tenant),
+    /// In this tenant and, for an S3 access key, in this bucket.
+    Bucket(&'a Tenant, &'a BucketName),
+    /// In all tenants, which includes the cluster itself.
+    Cluster,
+}
+
+impl<'a> GrantScope<'a> {
+    /// Returns the scope of an operation on `extent`.
+    pub fn of(extent: &'a Extent) -> Self {
+        extent.bucket().map_or(Self::Tenant(&extent.tenant), |bucket| Self::Bucket(&extent.tenant, bucket))
+    }
+}

@@ -1,0 +1,324 @@
+//! The expected authorization rule of each catalog command. A change to these tables changes who can do what, so review
+//! it carefully.
+
+use pacsvault_authz::{
+    Error, Permission, Requester,
+    command::{Requirement, Route, check_roles, check_route, rule},
+};
+use pacsvault_model::{
+    catalog::{
+        Command, CommitRecord, buckets,
+        command::{DrainTarget, Govern, Relocate, Replace, Rewrap, StripeRecord, Wrapped},
+        reports::Report,
+        staged::{Settle, Stage, Verdict},
+        tiering,
+    },
+    documents::DELETE_MARKER,
+    encryption::Encryption,
+    ids::{
+        ClusterId, Digest, Extent, LayoutVersion, LogIndex, NodeId, ObjectKey, ShardIndex, StripeIndex, Tenant,
+        VersionNumber, VolumeId, WallMillis, WriteId,
+    },
+    layout::{NodeState, VolumeState, profile::Code},
+    origin::{Origin, Principal, RequestId},
+    policy::Policy,
+    wire::{Proposal, v1},
+};
+
+const NODE: NodeId = NodeId(3);
+const VOLUME: VolumeId = VolumeId([1; 16]);
+const WRITE: WriteId = WriteId([1; 16]);
+/// One caller for each certificate role. The tables abbreviate them to their first letter.
+const CALLERS: [&str; 5] = ["node/n", "gateway/g", "operator/o", "auditor/a", "backup/b"];
+
+fn principal(text: &str) -> Principal {
+    text.parse().expect("the principal is valid")
+}
+
+fn key() -> ObjectKey {
+    "main/1.2/1.3/1.4".parse().expect("the key is valid")
+}
+
+fn tenant() -> Tenant {
+    key().tenant
+}
+
+fn study() -> Extent {
+    Extent::of(&key())
+}
+
+fn commit_by(coordinator: &str) -> CommitRecord {
+    let digest = Digest::of(b"");
+    let stripe =
+        StripeRecord { stripe_bytes: 16, salt: [0; 16], shard_root: digest, placement: Vec::new(), persisted: 0 };
+    CommitRecord {
+        write_id: WRITE,
+        key: key(),
+        size_bytes: 0,
+        content_id: digest,
+        profile: "standard".parse().expect("the name is valid"),
+        profile_version: 1,
+        code: Code::new(2, 1).expect("the code is valid"),
+        layout: LayoutVersion(1),
+        stripes: vec![stripe],
+        media_type: String::new(),
+        encryption: Encryption::of_nothing(WRITE),
+        strict: false,
+        coordinator: coordinator.to_owned(),
+    }
+}
+
+fn commit(seal: CommitRecord) -> Command {
+    Command::Commit(Box::new(seal))
+}
+
+fn stage(seal: CommitRecord) -> Command {
+    Command::Stage(Box::new(Stage { seal, epochs: Vec::new() }))
+}
+
+fn put(seal: CommitRecord) -> Command {
+    Command::Put(Box::new(buckets::Put { seal, options: v1::PutOptions::default() }))
+}
+
+fn replace() -> Command {
+    Command::Replace(Box::new(Replace { seal: commit_by("g"), version: VersionNumber(1), replaces: WRITE }))
+}
+
+fn compare_digest() -> Command {
+    Command::CompareDigest { index: LogIndex(1), digest: Digest::of(b"") }
+}
+
+fn node_state(state: NodeState) -> Command {
+    Command::SetNodeState { node: NODE, state }
+}
+
+fn volume_state(state: VolumeState) -> Command {
+    Command::SetVolumeState { volume: VOLUME, state }
+}
+
+fn report(retired: bool) -> Command {
+    let message = v1::JobReport { kind: "backup".into(), name: "nightly".into(), retired, ..Default::default() };
+    Govern::Report(Report::try_from(message).expect("the report is valid")).into()
+}
+
+fn change(kind: buckets::Kind) -> Command {
+    let extent = Extent::of_bucket(&tenant(), "tapes".parse().expect("the name is valid"));
+    Command::Bucket(Box::new(buckets::Change { extent, kind }))
+}
+
+fn legal_hold(enabled: bool, bypass_governance: bool) -> Command {
+    let kind = Some(v1::update_version::Kind::LegalHold(enabled));
+    change(buckets::Kind::UpdateVersion(v1::UpdateVersion { version: None, kind, bypass_governance }))
+}
+
+/// Formats a permission as `action:roles`, followed by `!` if it is destructive.
+fn describe(permission: &Permission) -> String {
+    let mark = if permission.is_destructive() { "!" } else { "" };
+    format!("{}:{}{mark}", permission.action, permission.roles().join(","))
+}
+
+/// Formats the roles that can propose `command`, its route, and its permissions with their scope.
+fn decisions(command: &Command) -> String {
+    let allowed = CALLERS.into_iter().filter(|caller| check_roles(&principal(caller), [command]).is_ok());
+    let roles: String = allowed.map(|caller| &caller[..1]).collect();
+    let scope = |extent: Option<Extent>| match extent {
+        None => "cluster",
+        Some(extent) if extent.bucket().is_some() => "bucket",
+        Some(extent) if extent.study().is_some() => "study",
+        Some(_) => "tenant",
+    };
+    let rule = rule(command);
+    let requirement = match rule.requirement {
+        Requirement::One(permission, resource) => format!("{} {}", describe(&permission), scope(resource.extent())),
+        Requirement::All(permissions, resource) => {
+            let permissions: Vec<String> = permissions.iter().map(describe).collect();
+            format!("{} {}", permissions.join(" "), scope(resource.extent()))
+        }
+        Requirement::Commit(_) => "Commit".to_owned(),
+        Requirement::Delete(..) => "Delete".to_owned(),
+        Requirement::Rewrap => "Rewrap".to_owned(),
+        Requirement::Commands(_) => "Commands".to_owned(),
+        Requirement::PendingRequest(_) => "PendingRequest".to_owned(),
+        Requirement::Internal => "Internal".to_owned(),
+    };
+    format!("{roles} {:?} {requirement}", rule.route)
+}
+
+fn assert_decisions(table: impl IntoIterator<Item = (Command, &'static str)>) {
+    for (command, expected) in table {
+        assert_eq!(decisions(&command), expected, "{command:?}");
+    }
+}
+
+#[test]
+fn object_commands_match_the_table() {
+    let marker = CommitRecord { media_type: DELETE_MARKER.to_owned(), ..commit_by("g") };
+    let settle = Settle { key: key(), instance: WRITE, verdict: Verdict::Abort };
+    let rewrap = Rewrap { what: Wrapped::Key(WRITE), before: Vec::new().into(), after: Vec::new().into() };
+    assert_decisions([
+        (commit(commit_by("g")), "ngo AnyNode Commit"),
+        (commit(commit_by("h")), "no AnyNode Commit"),
+        (stage(commit_by("g")), "ng AnyNode Commit"),
+        (stage(commit_by("h")), "n AnyNode Commit"),
+        (put(commit_by("g")), "ng AnyNode store:writer study"),
+        (put(commit_by("h")), "n AnyNode store:writer study"),
+        (put(marker), "ng AnyNode delete:curator! study"),
+        (Command::Settle(settle), "ng AnyNode store:writer,curator study"),
+        (Command::Delete { key: key(), version: None }, "ngo AnyNode Delete"),
+        (Command::Rewrap(rewrap), "no AnyNode Rewrap"),
+        (replace(), " AnyNode operate:operator cluster"),
+    ]);
+}
+
+#[test]
+fn cluster_commands_match_the_table() {
+    let operator = "no AnyNode operate:operator cluster";
+    let node = "n AnyNode operate:operator cluster";
+    let node_state_only = "n AnyNode operate:operator! cluster";
+    let default_profile = "standard".parse().expect("the name is valid");
+    let uid = "1.2".parse().expect("the UID is valid");
+    let relocate = Relocate {
+        instance: WRITE,
+        stripe: StripeIndex(0),
+        expected: vec![VOLUME; 3],
+        persisted: 7,
+        moves: vec![(ShardIndex(0), VOLUME)],
+        not_after: WallMillis(1),
+    };
+    assert_decisions([
+        (Command::InitCluster { cluster: ClusterId([7; 16]), profiles: Vec::new(), default_profile }, operator),
+        (Command::AddVolume { node: NODE, volume: VOLUME, capacity_bytes: 1 }, operator),
+        (Command::SetDrain { target: DrainTarget::Node(NODE), draining: true }, operator),
+        (Command::UnfenceVolume { volume: VOLUME }, operator),
+        (Command::RetryQuarantined, operator),
+        (
+            Command::SetStudyProfile { tenant: tenant(), study: uid, profile: None },
+            "no AnyNode operate:operator tenant",
+        ),
+        (node_state(NodeState::Removed), "no AnyNode operate:operator! cluster"),
+        (volume_state(VolumeState::Fenced), "no AnyNode operate:operator! cluster"),
+        (node_state(NodeState::Up), node_state_only),
+        (node_state(NodeState::Down), node_state_only),
+        (volume_state(VolumeState::Up), node_state_only),
+        (volume_state(VolumeState::ReadOnly), node_state_only),
+        (volume_state(VolumeState::Away), node_state_only),
+        (Command::Activate { version: 2 }, node),
+        (Command::Relocate(relocate), node),
+        (Command::ReportDamage { volume: VOLUME, shards: Vec::new() }, node),
+        (Command::Quarantine { instance: WRITE, stripe: StripeIndex(0), reason: String::new() }, node),
+        (Command::GrantLease { node: NODE, began: WallMillis(1), lasts_ms: 1 }, node),
+        (compare_digest(), " AnyNode operate:operator cluster"),
+    ]);
+}
+
+#[test]
+fn governance_commands_match_the_table() {
+    let digest = Digest::of(b"");
+    let table = [
+        (Govern::SetPolicy(Policy::first()), "ngo DirectToLeader set-policy:operator! cluster"),
+        (Govern::Release(study(), "case".into()), "ngo DirectToLeader release:curator! study"),
+        (Govern::Erase(study()), "ngo DirectToLeader erase:curator! study"),
+        (Govern::Purge(study()), "ngo DirectToLeader purge:operator! study"),
+        (Govern::Resume(tenant()), "ngo DirectToLeader resume-deletions:operator! tenant"),
+        (Govern::Request(Vec::new()), "ngo DirectToLeader Commands"),
+        (Govern::Approve(digest), "ngo DirectToLeader PendingRequest"),
+        (Govern::Decline(digest), "ngo AnyNode PendingRequest"),
+        (Govern::Restore(study()), "ngo AnyNode restore:curator study"),
+        (Govern::Unshare(study(), "id".into()), "ngo AnyNode revoke-share:curator study"),
+        (Govern::Tier(study(), tiering::Step::Freeze), "ngo AnyNode tier:operator study"),
+        (Govern::Tier(study(), tiering::Step::Recall), "ngo AnyNode tier:reader,curator,operator study"),
+        (Govern::Tier(study(), tiering::Step::Cool), "ngo CreatedByLeader Internal"),
+        (Govern::Tick(WallMillis(1), 1), "ngo CreatedByLeader Internal"),
+        (Govern::Hold(study(), "case".into(), Vec::new().into()), "ngo CreatedByNode Internal"),
+    ];
+    assert_decisions(table.map(|(command, expected)| (Command::from(command), expected)));
+    assert_decisions([
+        (report(false), "ngob AnyNode report:operator,backup cluster"),
+        (report(true), "ngo AnyNode retire:operator cluster"),
+    ]);
+}
+
+#[test]
+fn bucket_commands_match_the_table() {
+    use buckets::Kind;
+
+    let settings = "ngo AnyNode set-bucket:curator! bucket";
+    let delete = "ngo DirectToLeader delete:curator! bypass-governance:operator! bucket";
+    assert_decisions([
+        (change(Kind::Create(true)), settings),
+        (change(Kind::Remove(true)), settings),
+        (legal_hold(true, false), "ngo AnyNode update-object:writer,curator bucket"),
+        (legal_hold(true, true), "ngo DirectToLeader bypass-governance:operator! bucket"),
+        (legal_hold(false, false), "ngo DirectToLeader release:curator! bucket"),
+        (legal_hold(false, true), "ngo DirectToLeader release:curator! bucket"),
+        (change(Kind::Delete(v1::VersionName::default())), delete),
+        (change(Kind::BeginUpload(v1::UploadRecord::default())), "ngo AnyNode store:writer bucket"),
+        (change(Kind::AbortUpload(v1::UploadRecord::default())), "ngo AnyNode store:writer,curator bucket"),
+    ]);
+}
+
+#[test]
+fn role_denials_explain_the_restriction() {
+    let table = [
+        ("node/n", compare_digest(), "only the leader can propose a state digest comparison"),
+        ("auditor/a", compare_digest(), "only the leader can propose a state digest comparison"),
+        ("auditor/a", report(false), "auditor a has read-only access"),
+        ("backup/b", report(true), "backup b can only read data and submit job reports"),
+        ("gateway/g", commit(commit_by("h")), "gateway g cannot commit a write on behalf of coordinator \"h\""),
+        (
+            "gateway/g",
+            replace(),
+            "gateway g can only commit and delete objects; other changes require an operator certificate",
+        ),
+        ("operator/o", replace(), "operator o cannot submit catalog changes that are reserved for nodes"),
+        (
+            "operator/o",
+            node_state(NodeState::Up),
+            "operator o cannot set a node's liveness state, which the leader derives from heartbeats; operators can \
+             only remove nodes",
+        ),
+        (
+            "operator/o",
+            volume_state(VolumeState::Up),
+            "operator o cannot set a volume's health state, which its node reports; operators can only fence, unfence \
+             or drain volumes",
+        ),
+    ];
+    for (caller, command, reason) in table {
+        assert_eq!(check_roles(&principal(caller), [&command]), Err(Error::denied(reason)));
+    }
+    let not_leader = Error::NotLeader("only the leader can commit a re-encoded copy");
+    assert_eq!(check_roles(&principal("node/n"), [&replace()]), Err(not_leader));
+}
+
+#[test]
+fn one_denied_command_denies_the_proposal() {
+    let gateway = principal("gateway/g");
+    let own = commit(commit_by("g"));
+    assert!(check_roles(&gateway, [&own, &volume_state(VolumeState::Fenced)]).is_err());
+    assert!(check_roles(&gateway, [&own, &commit(commit_by("h"))]).is_err());
+}
+
+#[test]
+fn routes_restrict_the_caller() {
+    let check = |caller: &str, client: Option<&str>, command: &Command| {
+        let caller = principal(caller);
+        let requester = Requester { client: client.map(str::to_owned), ..Requester::new(caller.clone()) };
+        let proposal = Proposal::new(Origin::new(caller.clone(), RequestId::new(1)), [command.clone()]);
+        check_route(&caller, &requester, matches!(caller, Principal::Node(_)), &proposal).ok()
+    };
+    let erase = Command::from(Govern::Erase(study()));
+    let hold = Command::from(Govern::Hold(study(), "case".into(), Vec::new().into()));
+    let tick = Command::from(Govern::Tick(WallMillis(1), 1));
+    let release = legal_hold(false, false);
+    assert_eq!(rule(&erase).route, Route::DirectToLeader);
+    assert_eq!(check("operator/o", None, &erase), Some(true));
+    assert_eq!(check("node/n", None, &erase), None);
+    assert_eq!(check("gateway/g", None, &erase), None);
+    assert_eq!(check("gateway/g", Some("s3/key"), &erase), None);
+    assert_eq!(check("gateway/g", Some("s3/key"), &release), Some(true));
+    assert_eq!(check("gateway/g", Some("ae/CT1"), &release), None);
+    assert_eq!(check("node/n", None, &hold), Some(false));
+    assert_eq!(check("operator/o", None, &hold), None);
+    assert_eq!(check("node/n", None, &tick), None);
+}

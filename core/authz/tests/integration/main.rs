@@ -1,0 +1,4 @@
+//! Integration tests of the authorization rules.
+
+mod access_keys;
+mod commands;

@@ -1,0 +1,75 @@
+//! The error type of all requests.
+
+use pacsvault_model::{
+    catalog::{Outcome, Rejection},
+    codes::{Class, ErrorCode},
+};
+
+/// The error returned by a failed request.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{message}")]
+pub struct RequestError {
+    /// The error class, which determines how the caller should respond, such as whether to retry.
+    pub class: Class,
+    /// A stable error code, such as `PV-VOLUME-FULL`. Each code is documented in `docs/reference/errors/`.
+    pub code: ErrorCode,
+    /// A human-readable description of the failure and the next step.
+    pub message: String,
+}
+
+impl RequestError {
+    /// Creates an error with the given class, code and message.
+    pub fn new(class: Class, code: ErrorCode, message: impl Into<String>) -> Self {
+        Self { class, code, message: message.into() }
+    }
+
+    /// Returns whether the request was denied because the caller lacks permission, is not authenticated, or must use
+    /// multi-factor authentication.
+    pub fn is_denial(&self) -> bool {
+        self.class == Class::Reject
+            && matches!(self.code, ErrorCode::PermissionDenied | ErrorCode::Unauthenticated | ErrorCode::MfaRequired)
+    }
+}
+
+impl From<pacsvault_authz::Error> for RequestError {
+    fn from(error: pacsvault_authz::Error) -> Self {
+        let (class, code) = match error {
+            pacsvault_authz::Error::Denied(_) => (Class::Reject, ErrorCode::PermissionDenied),
+            pacsvault_authz::Error::MfaRequired(_) => (Class::Reject, ErrorCode::MfaRequired),
+            pacsvault_authz::Error::NotLeader(_) => (Class::Retry, ErrorCode::NotLeader),
+        };
+        Self::new(class, code, error.to_string())
+    }
+}
+
+/// Converts the catalog's rejection of a command into the error for the client that proposed it.
+pub fn rejected(rejection: &Rejection) -> RequestError {
+    let (class, code) = match rejection {
+        Rejection::Fenced { .. } => (Class::Retry, ErrorCode::WriteFenced),
+        Rejection::TooWeak { .. } => (Class::Retry, ErrorCode::InsufficientRedundancy),
+        Rejection::WindowClosed { .. } => (Class::Reject, ErrorCode::WriteExpired),
+        Rejection::ClockAhead { .. } => (Class::Reject, ErrorCode::ClockSkew),
+        Rejection::Unsettled => (Class::Retry, ErrorCode::Unavailable),
+        Rejection::NotFound(_) => (Class::NotFound, ErrorCode::NotFound),
+        Rejection::Changed(_) => (Class::Retry, ErrorCode::Conflict),
+        Rejection::UpgradePending { .. } => (Class::Reject, ErrorCode::UpgradePending),
+        Rejection::Impossible(_) => (Class::Reject, ErrorCode::TargetUnachievable),
+        Rejection::Held(_) => (Class::Reject, ErrorCode::LegalHold),
+        Rejection::Retained(_) => (Class::Reject, ErrorCode::UnderRetention),
+        Rejection::Unmet(_) => (Class::Reject, ErrorCode::PreconditionFailed),
+        Rejection::TrashFull(_) => (Class::Reject, ErrorCode::TrashFull),
+        Rejection::Stopped(_) => (Class::Reject, ErrorCode::DeletionsSuspended),
+        Rejection::Unapproved(_) => (Class::Reject, ErrorCode::ApprovalRequired),
+        Rejection::Revoked(_) => (Class::Reject, ErrorCode::PermissionDenied),
+        _ => (Class::Reject, ErrorCode::Rejected),
+    };
+    RequestError::new(class, code, rejection.to_string())
+}
+
+/// Returns the first rejection among `outcomes` as an error.
+///
+/// # Errors
+/// See [`rejected`].
+pub fn accepted(outcomes: &[Outcome]) -> Result<(), RequestError> {
+    outcomes.iter().try_for_each(|it| if let Outcome::Rejected(why) = it { Err(rejected(why)) } else { Ok(()) })
+}

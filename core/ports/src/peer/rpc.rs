@@ -1,0 +1,430 @@
+//! The declaration of every RPC.
+//!
+//! To add an RPC, define it in `proto/`, add an entry here, and write its handler. The build fails until the handler
+//! exists. The section of the entry selects the component that handles it:
+//!
+//! - `node`: `node/service`, after `node/governance` has authorized the request.
+//! - `node_without_arguments`: the same, for a request message without fields. Its body is not decoded.
+//! - `governance`: `node/governance`.
+//!
+//! `request` and `reply` each name a Rust type and, after `as`, the [codec](super::codec) that maps it to a protobuf
+//! message. [`Spec`] and [`Authorization`] describe the other fields.
+
+use std::sync::Arc;
+
+use bytes::{Buf, Bytes};
+use pacsvault_authz::{Permission, certificate::RoleRule};
+use pacsvault_model::{
+    catalog::{
+        Outcome,
+        command::{DrainTarget, JoinNode},
+    },
+    health::{
+        Loss, Task,
+        report::{Done, DrainPlan, Health, Heartbeat, MayStop, WhatIf},
+    },
+    ids::{LogIndex, NodeName, VolumeId, WallMillis},
+    layout::Layout,
+    origin::Principal,
+    shard::DurableShard,
+    wire::{Parsed, Proposal, ProposalMessage, v1},
+};
+
+use super::{
+    codec::{Boxed, Codec, Converted, Encoded, Generated},
+    macros::declare_rpcs,
+    messages::{
+        Accepted, Find, FindOutdated, Found, FoundPage, Freshness, GetShard, InitCluster, JoinVia, Joined, List,
+        ListPage, Locate, Located, Lookup, NodeStatus, OutdatedPage, PutShard, ShardData, ShardProof, SnapshotFiles,
+        SnapshotRead, TransferLeader, VerifyShards,
+    },
+    spec::{ActorUse, Authorization, Check, Effect, Lane, PolicyFreshness, Spec},
+};
+use crate::kv::CheckpointFile;
+
+declare_rpcs! {
+    node_without_arguments {
+        /// Returns the node's view of itself and of the cluster.
+        Status = "/pacsvault.v1.Admin/Status" {
+            request: GetStatus as v1::StatusRequest,
+            reply: Box<NodeStatus> as Boxed<v1::StatusResponse>,
+            roles: RoleRule::VIEW_STATUS, permission: Permission::STATUS, check: AnyTenant,
+            effect: ReadOnly, policy: Local, actor: UnlessFromNode, lane: Control,
+        }
+        /// Returns the health of the cluster. The request is forwarded to the leader.
+        Health = "/pacsvault.v1.Admin/Health" {
+            request: GetHealth as v1::HealthRequest,
+            reply: Box<Health> as Boxed<v1::HealthResponse>,
+            roles: RoleRule::VIEW_STATUS, permission: Permission::STATUS, check: AnyTenant,
+            effect: ReadOnly, policy: Local, actor: UnlessFromNode, lane: Control,
+        }
+        /// Returns a log index that the leader has confirmed for a linearizable read.
+        ReadIndex = "/pacsvault.v1.Consensus/ReadIndex" {
+            request: GetReadIndex as v1::ReadIndexRequest,
+            reply: LogIndex as v1::ReadIndexReply,
+            roles: RoleRule::RAFT, permission: Permission::OPERATE, check: Cluster,
+            effect: ReadOnly, policy: Local, actor: UnlessFromNode, lane: Consensus,
+        }
+    }
+    node {
+        /// Writes a shard durably.
+        PutShard = "/pacsvault.v1.Shards/PutShard" {
+            request: Box<PutShard> as v1::PutShardRequest,
+            reply: DurableShard as Converted<v1::PutShardReply>,
+            roles: RoleRule::WRITE_SHARDS, permission: Permission::STORE, check: AnyTenant,
+            effect: Mutating, policy: Local, actor: Never, lane: Bulk,
+        }
+        /// Reads a shard or a part of it.
+        GetShard = "/pacsvault.v1.Shards/GetShard" {
+            request: GetShard as Converted<v1::GetShardRequest>,
+            reply: Box<ShardData> as v1::GetShardReply,
+            roles: RoleRule::READ_SHARDS, permission: Permission::READ, check: AnyTenant,
+            effect: ReadOnly, policy: Recent, actor: Always, lane: Bulk,
+        }
+        /// Returns the cluster layout with at least the given freshness.
+        Layout = "/pacsvault.v1.Catalog/GetLayout" {
+            request: Freshness as Converted<v1::GetLayoutRequest>,
+            reply: Arc<Layout> as v1::Layout,
+            roles: RoleRule::VIEW_STATUS, permission: Permission::STATUS, check: NotBlocked,
+            effect: ReadOnly, policy: Local, actor: Never, lane: Control,
+        }
+        /// Returns one version of an object.
+        Lookup = "/pacsvault.v1.Catalog/Lookup" {
+            request: Lookup as Converted<v1::LookupRequest>,
+            reply: Found as Converted<v1::LookupResponse>,
+            roles: RoleRule::READ_CATALOG, permission: Permission::READ, check: Content,
+            effect: ReadOnly, policy: Recent, actor: Always, lane: Control,
+        }
+        /// Lists a tenant's objects, studies or buckets.
+        List = "/pacsvault.v1.Catalog/List" {
+            request: List as Converted<v1::ListRequest>,
+            reply: Box<ListPage> as Boxed<v1::ListResponse>,
+            roles: RoleRule::READ_CATALOG, permission: Permission::READ, check: Content,
+            effect: ReadOnly, policy: Recent, actor: Always, lane: Control,
+        }
+        /// Finds instances by SOP Instance UID.
+        Locate = "/pacsvault.v1.Catalog/Locate" {
+            request: Locate as Converted<v1::LocateRequest>,
+            reply: Box<Located> as Boxed<v1::LocateResponse>,
+            roles: RoleRule::READ_CATALOG, permission: Permission::READ, check: Content,
+            effect: ReadOnly, policy: Recent, actor: Always, lane: Control,
+        }
+        /// Searches by DICOM attributes. Only nodes with a search database support this.
+        Find = "/pacsvault.v1.Catalog/Find" {
+            request: Box<Find> as Boxed<v1::FindRequest>,
+            reply: Box<FoundPage> as Boxed<v1::FindResponse>,
+            roles: RoleRule::READ_CATALOG, permission: Permission::READ, check: Content,
+            effect: ReadOnly, policy: Recent, actor: Always, lane: Control,
+        }
+        /// Lists the records that are encrypted with an older key generation. For generation 0, which matches no
+        /// record, see [`Request::authorization`].
+        Outdated = "/pacsvault.v1.Catalog/Outdated" {
+            request: FindOutdated as Converted<v1::OutdatedRequest>,
+            reply: Box<OutdatedPage> as Boxed<v1::OutdatedResponse>,
+            roles: RoleRule::READ_CATALOG, permission: Permission::OPERATE, check: Cluster,
+            effect: ReadOnly, policy: Latest, actor: Always, lane: Control,
+        }
+        /// Proposes catalog commands, and returns one outcome for each. The request is forwarded to the leader.
+        Propose = "/pacsvault.v1.Catalog/Propose" {
+            request: Proposal as ProposalMessage,
+            reply: Vec<Outcome> as v1::ProposeResponse,
+            roles: RoleRule::MODIFY_CATALOG, permission: Permission::PROPOSE, check: PerCommand,
+            effect: Mutating, policy: Recent, actor: Always, lane: Control,
+        }
+        /// Delivers a Raft message, which only the consensus crate interprets.
+        Raft = "/pacsvault.v1.Consensus/Raft" {
+            request: Bytes as v1::RaftMessage,
+            reply: Bytes as v1::RaftMessage,
+            roles: RoleRule::RAFT, permission: Permission::OPERATE, check: Cluster,
+            effect: Mutating, policy: Local, actor: UnlessFromNode, lane: Consensus,
+        }
+        /// Lists the files of a Raft snapshot.
+        SnapshotFiles = "/pacsvault.v1.Consensus/SnapshotFiles" {
+            request: SnapshotFiles as Converted<v1::SnapshotFilesRequest>,
+            reply: Vec<CheckpointFile> as v1::SnapshotFilesReply,
+            roles: RoleRule::RAFT, permission: Permission::OPERATE, check: Cluster,
+            effect: ReadOnly, policy: Local, actor: UnlessFromNode, lane: Control,
+        }
+        /// Reads a part of a snapshot file.
+        SnapshotRead = "/pacsvault.v1.Consensus/SnapshotRead" {
+            request: SnapshotRead as Converted<v1::SnapshotReadRequest>,
+            reply: Bytes as v1::SnapshotReadReply,
+            roles: RoleRule::RAFT, permission: Permission::OPERATE, check: Cluster,
+            effect: ReadOnly, policy: Local, actor: UnlessFromNode, lane: Bulk,
+        }
+        /// Adds the calling node to the cluster.
+        Join = "/pacsvault.v1.Admin/Join" {
+            request: JoinNode as Converted<v1::JoinNode>,
+            reply: Joined as Converted<v1::JoinResponse>,
+            roles: RoleRule::JOIN, permission: Permission::OPERATE, check: Cluster,
+            effect: Mutating, policy: Local, actor: UnlessFromNode, lane: Control,
+        }
+        /// Instructs a node that is not a member to join through the given members.
+        JoinVia = "/pacsvault.v1.Admin/JoinVia" {
+            request: JoinVia as Converted<v1::JoinViaRequest>,
+            reply: Joined as Converted<v1::JoinResponse>,
+            roles: RoleRule::ADMINISTER, permission: Permission::OPERATE, check: Cluster,
+            effect: Mutating, policy: Local, actor: UnlessFromNode, lane: Control,
+        }
+        /// Creates a cluster that consists of the receiving node.
+        InitCluster = "/pacsvault.v1.Admin/InitCluster" {
+            request: InitCluster as Converted<v1::InitClusterRequest>,
+            reply: Joined as Converted<v1::JoinResponse>,
+            roles: RoleRule::ADMINISTER, permission: Permission::OPERATE, check: Cluster,
+            effect: Mutating, policy: Local, actor: UnlessFromNode, lane: Control,
+        }
+        /// Transfers leadership to another node.
+        TransferLeader = "/pacsvault.v1.Admin/TransferLeader" {
+            request: TransferLeader as Converted<v1::TransferLeaderRequest>,
+            reply: Accepted as Converted<v1::TransferLeaderResponse>,
+            roles: RoleRule::ADMINISTER, permission: Permission::OPERATE, check: Cluster,
+            effect: Mutating, policy: Local, actor: UnlessFromNode, lane: Control,
+        }
+        /// Delivers a heartbeat, and fails unless the receiver is the leader. It uses the consensus lane so that a
+        /// large listing cannot delay it and make the node appear to be down.
+        Heartbeat = "/pacsvault.v1.Healing/Heartbeat" {
+            request: Box<Heartbeat> as Boxed<v1::HeartbeatRequest>,
+            reply: Accepted as Converted<v1::HeartbeatReply>,
+            roles: RoleRule::REPAIR, permission: Permission::OPERATE, check: Cluster,
+            effect: Mutating, policy: Local, actor: UnlessFromNode, lane: Consensus,
+        }
+        /// Repairs or moves a stripe for the leader, and returns when the work has finished.
+        Repair = "/pacsvault.v1.Healing/Repair" {
+            request: Box<Task> as Boxed<v1::RepairRequest>,
+            reply: Done as Converted<v1::RepairReply>,
+            roles: RoleRule::REPAIR, permission: Permission::OPERATE, check: Cluster,
+            effect: Mutating, policy: Local, actor: UnlessFromNode, lane: Control,
+        }
+        /// Predicts the effect of losing sites, nodes or volumes.
+        WhatIf = "/pacsvault.v1.Admin/WhatIf" {
+            request: Loss as v1::WhatIfRequest,
+            reply: Box<WhatIf> as Boxed<v1::WhatIfResponse>,
+            roles: RoleRule::VIEW_STATUS, permission: Permission::STATUS, check: AnyTenant,
+            effect: ReadOnly, policy: Local, actor: UnlessFromNode, lane: Control,
+        }
+        /// Predicts the effect of draining a node or a volume.
+        DrainPlan = "/pacsvault.v1.Admin/DrainPlan" {
+            request: DrainTarget as v1::DrainPlanRequest,
+            reply: Box<DrainPlan> as Boxed<v1::DrainPlanResponse>,
+            roles: RoleRule::VIEW_STATUS, permission: Permission::STATUS, check: AnyTenant,
+            effect: ReadOnly, policy: Local, actor: UnlessFromNode, lane: Control,
+        }
+        /// Checks whether a node can be stopped safely, and if so acquires the disruption lease. The request is
+        /// forwarded to the leader.
+        MayStop = "/pacsvault.v1.Admin/OkToStop" {
+            request: NodeName as v1::OkToStopRequest,
+            reply: MayStop as Converted<v1::OkToStopResponse>,
+            roles: RoleRule::ADMINISTER, permission: Permission::OPERATE, check: Cluster,
+            effect: Mutating, policy: Local, actor: UnlessFromNode, lane: Control,
+        }
+        /// Starts to scrub one or all of the node's volumes at full speed, and returns immediately.
+        ScrubNow = "/pacsvault.v1.Admin/StartScrub" {
+            request: Option<VolumeId> as v1::StartScrubRequest,
+            reply: Accepted as Converted<v1::StartScrubResponse>,
+            roles: RoleRule::ADMINISTER, permission: Permission::OPERATE, check: Cluster,
+            effect: Mutating, policy: Local, actor: UnlessFromNode, lane: Control,
+        }
+        /// Verifies shards on disk, and returns one result for each, in order.
+        VerifyShards = "/pacsvault.v1.Admin/VerifyShards" {
+            request: VerifyShards as Converted<v1::VerifyShardsRequest>,
+            reply: Vec<ShardProof> as v1::VerifyShardsResponse,
+            roles: RoleRule::VERIFY_SHARDS, permission: Permission::OPERATE, check: Cluster,
+            effect: ReadOnly, policy: Local, actor: UnlessFromNode, lane: Control,
+        }
+    }
+    governance {
+        /// Returns the requester's grants, and optionally checks that it can write to a tenant.
+        Access = "/pacsvault.v1.Governance/CheckAccess" {
+            request: Box<v1::CheckAccessRequest> as Generated,
+            reply: Box<v1::CheckAccessResponse> as Generated,
+            roles: RoleRule::READ_GOVERNANCE, permission: Permission::STATUS, check: Handler,
+            effect: ReadOnly, policy: Local, actor: Always, lane: Control,
+        }
+        /// Returns a tenant's policy, legal holds, approval requests and trash usage.
+        Overview = "/pacsvault.v1.Governance/GetOverview" {
+            request: Box<v1::GetOverviewRequest> as Generated,
+            reply: Box<v1::GetOverviewResponse> as Generated,
+            roles: RoleRule::READ_GOVERNANCE, permission: Permission::EXPLAIN, check: Handler,
+            effect: ReadOnly, policy: Latest, actor: Always, lane: Control,
+        }
+        /// Returns the status of backups, restore tests, offline media and the trash.
+        Protection = "/pacsvault.v1.Governance/GetProtectionStatus" {
+            request: Box<v1::GetProtectionStatusRequest> as Generated,
+            reply: Box<v1::GetProtectionStatusResponse> as Generated,
+            roles: RoleRule::READ_GOVERNANCE, permission: Permission::STATUS, check: Handler,
+            effect: ReadOnly, policy: Local, actor: UnlessFromNode, lane: Control,
+        }
+        /// Explains why studies are retained.
+        Explain = "/pacsvault.v1.Governance/ExplainRetention" {
+            request: Box<v1::ExplainRetentionRequest> as Generated,
+            reply: Box<v1::ExplainRetentionResponse> as Generated,
+            roles: RoleRule::READ_GOVERNANCE, permission: Permission::EXPLAIN, check: Handler,
+            effect: ReadOnly, policy: Latest, actor: Always, lane: Control,
+        }
+        /// Lists the objects that have changed since a point in time.
+        Differences = "/pacsvault.v1.Governance/ListChanges" {
+            request: Box<v1::ListChangesRequest> as Generated,
+            reply: Box<v1::ListChangesResponse> as Generated,
+            roles: RoleRule::READ_GOVERNANCE, permission: Permission::CURATE.for_action("explain"), check: Handler,
+            effect: ReadOnly, policy: Latest, actor: Always, lane: Control,
+        }
+        /// Returns a page of the audit log.
+        Audit = "/pacsvault.v1.Governance/ReadAuditLog" {
+            request: Box<v1::ReadAuditLogRequest> as Generated,
+            reply: Box<v1::ReadAuditLogResponse> as Generated,
+            roles: RoleRule::READ_GOVERNANCE, permission: Permission::AUDIT, check: Handler,
+            effect: ReadOnly, policy: Latest, actor: Always, lane: Control,
+        }
+        /// Places a legal hold.
+        PlaceHold = "/pacsvault.v1.Governance/PlaceHold" {
+            request: Box<v1::PlaceHoldRequest> as Generated,
+            reply: Box<v1::PlaceHoldResponse> as Generated,
+            roles: RoleRule::MODIFY_GOVERNANCE, permission: Permission::CURATE.for_action("hold"), check: Handler,
+            effect: Mutating, policy: Latest, actor: Always, lane: Control,
+        }
+        /// Creates a share link for a study.
+        CreateShare = "/pacsvault.v1.Governance/CreateShare" {
+            request: Box<v1::CreateShareRequest> as Generated,
+            reply: Box<v1::ShareSummary> as Generated,
+            roles: RoleRule::MODIFY_GOVERNANCE, permission: Permission::CURATE.for_action("share"), check: Handler,
+            effect: Mutating, policy: Latest, actor: Always, lane: Control,
+        }
+        /// Lists share links.
+        ListShares = "/pacsvault.v1.Governance/ListShares" {
+            request: Box<v1::ListSharesRequest> as Generated,
+            reply: Box<v1::ListSharesResponse> as Generated,
+            roles: RoleRule::READ_GOVERNANCE, permission: Permission::LIST_SHARES, check: Handler,
+            effect: ReadOnly, policy: Latest, actor: Always, lane: Control,
+        }
+        /// Describes the share link whose secret accompanies the request.
+        OpenShare = "/pacsvault.v1.Governance/OpenShare" {
+            request: Box<v1::OpenShareRequest> as Generated,
+            reply: Box<v1::ShareSummary> as Generated,
+            roles: RoleRule::READ_GOVERNANCE, permission: Permission::READ, check: Handler,
+            effect: ReadOnly, policy: Local, actor: UnlessFromNode, lane: Control,
+        }
+        /// Grants the signed-in user emergency access to a patient's studies.
+        Emergency = "/pacsvault.v1.Governance/RequestEmergencyAccess" {
+            request: Box<v1::EmergencyAccessRequest> as Generated,
+            reply: Box<v1::EmergencyAccessResponse> as Generated,
+            roles: RoleRule::MODIFY_GOVERNANCE, permission: Permission::EMERGENCY, check: Handler,
+            effect: Mutating, policy: Latest, actor: Always, lane: Control,
+        }
+        /// Counts the records and shards that remain of an erased study.
+        Remains = "/pacsvault.v1.Governance/VerifyErasure" {
+            request: Box<v1::VerifyErasureRequest> as Generated,
+            reply: Box<v1::VerifyErasureResponse> as Generated,
+            roles: RoleRule::READ_GOVERNANCE, permission: Permission::EXPLAIN, check: Handler,
+            effect: ReadOnly, policy: Latest, actor: Always, lane: Control,
+        }
+        /// Lists buckets, or the tenants that have buckets.
+        ListBuckets = "/pacsvault.v1.Buckets/ListBuckets" {
+            request: Box<v1::ListBucketsRequest> as Generated,
+            reply: Box<v1::ListBucketsResponse> as Generated,
+            roles: RoleRule::READ_CATALOG, permission: Permission::STATUS, check: Handler,
+            effect: ReadOnly, policy: Recent, actor: Always, lane: Control,
+        }
+        /// Lists the objects or object versions in a bucket.
+        ListObjects = "/pacsvault.v1.Buckets/ListObjects" {
+            request: Box<v1::ListObjectsRequest> as Generated,
+            reply: Box<v1::ListObjectsResponse> as Generated,
+            roles: RoleRule::READ_CATALOG, permission: Permission::LIST, check: Handler,
+            effect: ReadOnly, policy: Recent, actor: Always, lane: Control,
+        }
+        /// Lists the multipart uploads in a bucket.
+        ListUploads = "/pacsvault.v1.Buckets/ListUploads" {
+            request: Box<v1::ListUploadsRequest> as Generated,
+            reply: Box<v1::ListUploadsResponse> as Generated,
+            roles: RoleRule::READ_CATALOG, permission: Permission::LIST_UPLOADS, check: Handler,
+            effect: ReadOnly, policy: Recent, actor: Always, lane: Control,
+        }
+        /// Returns an S3 access key to a gateway.
+        FindKeyPair = "/pacsvault.v1.Buckets/GetAccessKey" {
+            request: Box<v1::GetAccessKeyRequest> as Generated,
+            reply: Box<v1::AccessKey> as Generated,
+            roles: RoleRule::READ_CATALOG, permission: Permission::STATUS, check: Handler,
+            effect: ReadOnly, policy: Recent, actor: Always, lane: Control,
+        }
+        /// Encrypts the secret of an S3 access key for storage in the policy.
+        SealSecret = "/pacsvault.v1.Buckets/EncryptSecret" {
+            request: Box<v1::EncryptSecretRequest> as Generated,
+            reply: Box<v1::EncryptSecretResponse> as Generated,
+            roles: RoleRule::READ_CATALOG, permission: Permission::OPERATE, check: Cluster,
+            effect: ReadOnly, policy: Local, actor: UnlessFromNode, lane: Control,
+        }
+    }
+}
+
+/// The methods of the streaming `Archive` service, and the certificate roles that can call them.
+///
+/// A generated tonic server implements them with the RPCs above, which it calls on behalf of the client. The access
+/// policy is applied to those calls.
+pub const ARCHIVE_METHODS: [(&str, RoleRule); 7] = [
+    ("Archive/Put", RoleRule::WRITE_STUDIES),
+    ("Archive/Get", RoleRule::READ_STUDIES),
+    ("Archive/Head", RoleRule::READ_STUDIES),
+    ("Archive/List", RoleRule::READ_STUDIES),
+    ("Archive/Delete", RoleRule::WRITE_STUDIES),
+    ("Archive/Verify", RoleRule::READ_STUDIES),
+    ("Archive/Receipt", RoleRule::READ_STUDIES),
+];
+
+/// A request type together with the type of its reply.
+pub trait Call: Clone + Send + 'static {
+    /// The type of the reply.
+    type Reply: Send;
+    /// Wraps the value in its [`Request`] variant.
+    fn request(self) -> Request;
+    /// Unwraps `reply`, or returns `None` if it belongs to a different RPC.
+    fn reply(reply: Reply) -> Option<Self::Reply>;
+}
+
+impl Method {
+    /// Returns the method with the given gRPC path.
+    pub fn from_path(path: &str) -> Option<Self> {
+        Self::ALL.iter().copied().find(|method| method.spec().path == path)
+    }
+
+    /// Returns the permission that the method declares.
+    pub fn permission(self) -> Permission {
+        self.spec().authorization.permission
+    }
+}
+
+impl Request {
+    /// Returns the requested time if this is a point-in-time read.
+    pub fn as_of(&self) -> Option<WallMillis> {
+        match self {
+            Self::Lookup(Lookup { freshness, .. }) | Self::List(List { freshness, .. }) => freshness.as_of(),
+            Self::Locate(locate) => locate.freshness.as_of(),
+            Self::Find(find) => find.freshness.as_of(),
+            _ => None,
+        }
+    }
+
+    /// Returns whether the request changes nothing, so that it does not matter whether it was executed.
+    pub fn only_reads(&self) -> bool {
+        self.method().spec().effect == Effect::ReadOnly
+    }
+
+    /// Returns how a node applies the access policy to this request.
+    ///
+    /// This is the declaration of its method, with two exceptions. `Outdated` for generation 0 lists no records, so it is
+    /// authorized like `Status`. A [`Request::For`] keeps the permission of the inner request only if the check for it is
+    /// [`Check::AnyTenant`], and otherwise requires the cluster-wide operator role.
+    pub fn authorization(&self) -> Authorization {
+        if let Self::For { request, .. } = self {
+            let inner = request.authorization();
+            let is_inherited = inner.check == Check::AnyTenant && !matches!(**request, Self::For { .. });
+            return Authorization {
+                permission: if is_inherited { inner.permission } else { Permission::OPERATE },
+                check: if is_inherited { Check::AnyTenant } else { Check::Cluster },
+                policy: PolicyFreshness::Local,
+                actor: ActorUse::UnlessFromNode,
+            };
+        }
+        let is_key_status = matches!(self, Self::Outdated(FindOutdated { newest: 0, .. }));
+        let method = if is_key_status { Method::Status } else { self.method() };
+        method.spec().authorization
+    }
+}

@@ -1,0 +1,3 @@
+//! Integration tests of the ports crate.
+
+mod rpc_table;

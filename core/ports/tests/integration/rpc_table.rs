@@ -1,0 +1,85 @@
+//! Compares the RPC declarations with a separately maintained table, so that an accidental change fails a test.
+
+use pacsvault_authz::{Permission, certificate::Role};
+use pacsvault_model::ids::LogIndex;
+use pacsvault_ports::peer::{ActorUse, Check, FindOutdated, Freshness, Method, PolicyFreshness, Request};
+
+const TABLE: &str = include_str!("rpc_table.txt");
+
+fn forwarded(request: Request) -> Request {
+    Request::For { node: "a1".parse().expect("the name is valid"), request: Box::new(request) }
+}
+
+fn outdated(newest: u32) -> Request {
+    Request::Outdated(FindOutdated { newest, after: Vec::new() })
+}
+
+#[test]
+fn declarations_match_the_table() {
+    for line in TABLE.lines().filter(|line| !line.starts_with('#')) {
+        let columns: Vec<&str> = line.split_whitespace().collect();
+        let spec = Method::from_path(&format!("/pacsvault.v1.{}", columns[0])).expect("the method exists").spec();
+        let roles = Role::ALL.into_iter().filter(|role| spec.roles.allows(*role));
+        let roles: Vec<&str> = roles.map(Role::as_str).collect();
+        let initials: String = roles.iter().map(|role| role[..1].to_uppercase()).collect();
+        let permission = spec.authorization.permission;
+        let is_any_role = permission.roles() == Permission::STATUS.roles();
+        let actual = [
+            initials,
+            format!("{:?}", spec.effect),
+            format!("{:?}", spec.lane),
+            format!("{:?}", spec.authorization.check),
+            format!("{:?}", spec.authorization.policy),
+            format!("{:?}", spec.authorization.actor),
+            permission.action.to_owned(),
+            if is_any_role { "any".to_owned() } else { permission.roles().join(",") },
+        ];
+        assert_eq!(actual.join(" "), columns[1..9].join(" "), "{}", columns[0]);
+        let denial = format!(
+            "permission denied: caller cannot {}; this requires a certificate with the role {}",
+            columns[9..].join(" "),
+            roles.join(" or ")
+        );
+        assert_eq!(spec.roles.denial(&"caller").to_string(), denial);
+    }
+}
+
+#[test]
+fn paths_are_unique() {
+    for method in Method::ALL {
+        assert_eq!(Method::from_path(method.spec().path), Some(*method));
+    }
+}
+
+#[test]
+fn nodes_can_call_every_method() {
+    for method in Method::ALL {
+        assert!(method.spec().roles.allows(Role::Node), "{method:?}");
+    }
+}
+
+#[test]
+fn key_status_is_authorized_like_cluster_status() {
+    assert_eq!(outdated(0).authorization(), Request::Status.authorization());
+    assert_eq!(outdated(1).authorization(), Method::Outdated.spec().authorization);
+}
+
+#[test]
+fn forwarding_requires_an_operator_except_for_status_requests() {
+    let status = (Permission::STATUS, Check::AnyTenant);
+    let operator = (Permission::OPERATE, Check::Cluster);
+    for (request, expected) in [
+        (Request::Status, status),
+        (outdated(0), status),
+        (outdated(1), operator),
+        (Request::ScrubNow(None), operator),
+        (Request::Layout(Freshness::AtLeast(LogIndex(0))), operator),
+        (Request::Protection(Box::default()), operator),
+        (forwarded(Request::Status), operator),
+    ] {
+        let request = forwarded(request);
+        let actual = request.authorization();
+        assert_eq!((actual.permission, actual.check), expected, "{request:?}");
+        assert_eq!((actual.policy, actual.actor), (PolicyFreshness::Local, ActorUse::UnlessFromNode));
+    }
+}

@@ -1,0 +1,54 @@
+//! The error type of this crate.
+
+use pacsvault_model::{catalog, wire::Invalid};
+use pacsvault_ports::peer::{Class, ErrorCode, RequestError};
+
+/// Wraps a [`RequestError`], so that `?` can convert the errors of other crates into one.
+pub struct Error(pub RequestError);
+
+impl From<RequestError> for Error {
+    fn from(fault: RequestError) -> Self {
+        Self(fault)
+    }
+}
+
+impl From<catalog::Error> for Error {
+    fn from(error: catalog::Error) -> Self {
+        Self(RequestError::new(
+            Class::Bug,
+            ErrorCode::CatalogReadFailed,
+            format!("cannot read this node's catalog: {error}"),
+        ))
+    }
+}
+
+impl From<Invalid> for Error {
+    fn from(invalid: Invalid) -> Self {
+        Self(RequestError::new(Class::Reject, ErrorCode::InvalidArgument, invalid.to_string()))
+    }
+}
+
+impl From<pacsvault_keys::Error> for Error {
+    fn from(error: pacsvault_keys::Error) -> Self {
+        Self(error.into())
+    }
+}
+
+impl From<pacsvault_authz::Error> for Error {
+    fn from(error: pacsvault_authz::Error) -> Self {
+        Self(error.into())
+    }
+}
+
+pub fn denied(text: impl Into<String>) -> Error {
+    pacsvault_authz::Error::denied(text).into()
+}
+
+/// Returns `replacement` instead of `cause`, but preserves the codes from which clients learn that a retry is pointless.
+pub fn reworded(cause: RequestError, replacement: RequestError) -> RequestError {
+    match cause.code {
+        ErrorCode::NotMember | ErrorCode::PermissionDenied => cause,
+        ErrorCode::NoLeader => RequestError { code: cause.code, ..replacement },
+        _ => replacement,
+    }
+}
