@@ -2,7 +2,7 @@
 //!
 //! `server` routes requests, and `auth` identifies the user. `store` implements STOW-RS, `search` QIDO-RS and
 //! `retrieve` WADO-RS. `pages` serves the study browser, and `share` serves the holders of share links. `media`
-//! parses `Accept` headers, and `multipart` and [`zip`] encode response bodies.
+//! parses `Accept` headers, `url` handles URLs, and `multipart` and [`zip`] encode response bodies.
 //!
 //! **Invariants.** Except for static pages, a request is served only if the gateway's access check or the cluster
 //! has authenticated the caller. If a read fails partway, the response is aborted, so that a client cannot mistake
@@ -19,6 +19,7 @@ mod server;
 mod share;
 mod state;
 mod store;
+mod url;
 pub mod zip;
 
 pub use server::serve;

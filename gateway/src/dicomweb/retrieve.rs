@@ -33,8 +33,8 @@ use super::{
     media::{Media, accepted},
     multipart::{self, Part},
     response::{Failure, base, warn},
-    search::parameters,
     state::Shared,
+    url::{location, parameters},
 };
 use crate::{
     convert::{self, Look},
@@ -92,13 +92,6 @@ async fn named(shared: &Shared, path: &HashMap<String, String>) -> Result<Vec<Co
     } else {
         Ok(found)
     }
-}
-
-/// Where an image is for clients that know us as `base`.
-pub fn location(base: &str, sealed: &CommittedVersion) -> String {
-    let key = &sealed.commit.key;
-    let part = |uid: Option<&Uid>| uid.map(ToString::to_string).unwrap_or_default();
-    format!("{base}/studies/{}/series/{}/instances/{}", part(key.study()), part(key.series()), part(key.instance()))
 }
 
 /// All of an image, or a range of it.

@@ -16,8 +16,8 @@ use serde_json::{Map, Value, json};
 use super::{
     media::accepted,
     response::{Failure, base, warn},
-    retrieve::location,
     state::Shared,
+    url::{location, parameters},
 };
 use crate::gateway::{question, value};
 
@@ -27,11 +27,6 @@ const ROWS: usize = 1_000;
 const ROWS_MAX: usize = 10_000;
 /// Rows at once for which attributes are read that searches do not keep.
 const ROWS_AT_ONCE: usize = 4;
-
-/// Parameters of an address, in order.
-pub fn parameters(query: Option<&str>) -> Vec<(String, String)> {
-    form_urlencoded::parse(query.unwrap_or_default().as_bytes()).into_owned().collect()
-}
 
 /// Studies.
 pub async fn studies(

@@ -7,7 +7,7 @@
 
 use std::fmt;
 
-use crate::codec::field::PRODUCTS;
+use crate::codec::{combine::Kernel, field::PRODUCTS};
 
 /// Which inner loop does the work. Output is the same for all; slowest first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -49,15 +49,6 @@ impl fmt::Display for KernelKind {
             Self::Gfni512 => "gfni512",
         })
     }
-}
-
-/// Sums of products over the field.
-pub(super) trait Kernel: Send + Sync {
-    /// Sets row `r` of `output` to the sum over `i` of `coefficients[r · inputs.len() + i] · inputs[i]`.
-    ///
-    /// All inputs have `width` bytes; `output` holds the rows of `width` bytes one after the other. At least one
-    /// input and at most `SHARDS_MAX`; `width` at least 1. What `output` held before does not matter.
-    fn combine(&self, coefficients: &[u8], inputs: &[&[u8]], width: usize, output: &mut [u8]);
 }
 
 /// The kernel of this kind, if this machine can run it.

@@ -22,6 +22,7 @@ use crate::{
     limits::{SHARDS_MAX, STRIPE_BYTES_MAX},
 };
 
+mod combine;
 mod field;
 mod kernel;
 mod pool;
@@ -95,7 +96,7 @@ pub struct Coder(Arc<Inner>);
 struct Inner {
     code: Code,
     kind: KernelKind,
-    kernel: Box<dyn kernel::Kernel>,
+    kernel: Box<dyn combine::Kernel>,
     generator: field::Matrix,
     /// Inverse of the generator's rows of `k` shards, by the set of those shards (bit `i` for shard `i`).
     inverses: Mutex<BTreeMap<u32, Arc<field::Matrix>>>,

@@ -16,8 +16,8 @@ use core::arch::x86_64::{
     _mm512_loadu_si512, _mm512_set1_epi64, _mm512_setzero_si512, _mm512_storeu_si512, _mm512_xor_si512,
 };
 
+use crate::codec::combine::Kernel;
 use crate::codec::field::{LOW_BYTES, multiply};
-use crate::codec::kernel::Kernel;
 use crate::limits::SHARDS_MAX;
 
 /// Most rows computed in one pass over the inputs: four rows of two vectors leave registers for the operands.
