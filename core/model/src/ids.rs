@@ -6,6 +6,8 @@
 
 use std::{fmt, str::FromStr};
 
+use chrono::{DateTime, Datelike, Timelike};
+
 /// Longest site, node, profile or tenant name, in bytes: a DNS label, so that names can be host names.
 pub const NAME_BYTES_MAX: usize = 63;
 /// Longest DICOM UID, in bytes: twice what DICOM allows (`SPEC: PS3.5 §9.1`), since some systems exceed that.
@@ -274,20 +276,16 @@ impl fmt::Display for Span {
 pub struct Date(pub WallMillis);
 
 impl fmt::Display for Date {
-    /// Days to date: Hinnant, "chrono-compatible low-level date algorithms".
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let millis = self.0.0;
-        let (days, of_day) = (millis / 86_400_000, millis % 86_400_000 / 1000);
-        let shifted = days + 719_468;
-        let (era, day_of_era) = (shifted / 146_097, shifted % 146_097);
-        let year_of_era = (day_of_era - day_of_era / 1_460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
-        let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
-        let month_shifted = (5 * day_of_year + 2) / 153;
-        let day = day_of_year - (153 * month_shifted + 2) / 5 + 1;
-        let month = if month_shifted < 10 { month_shifted + 3 } else { month_shifted - 9 };
-        let year = year_of_era + era * 400 + u64::from(month <= 2);
-        let (hour, minute, second) = (of_day / 3600, of_day / 60 % 60, of_day % 60);
-        write!(f, "{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}Z")
+        // Clients choose retention dates and the audit log records them, so every value must have a text. The
+        // Gregorian calendar repeats every 400 years, which extends the range of `chrono` to all of `u64`.
+        const CYCLE_MILLIS: u64 = 146_097 * 86_400_000;
+        let Self(WallMillis(millis)) = *self;
+        let within_cycle = (millis % CYCLE_MILLIS).cast_signed();
+        let time = DateTime::from_timestamp_millis(within_cycle).expect("the years up to 2370 are in range");
+        let year = u64::from(time.year().unsigned_abs()) + millis / CYCLE_MILLIS * 400;
+        write!(f, "{year:04}-{:02}-{:02}", time.month(), time.day())?;
+        write!(f, "T{:02}:{:02}:{:02}Z", time.hour(), time.minute(), time.second())
     }
 }
 
@@ -695,6 +693,9 @@ mod tests {
         assert_eq!(date(0), "1970-01-01T00:00:00Z");
         assert_eq!(date(951_782_400_000), "2000-02-29T00:00:00Z");
         assert_eq!(date(1_767_225_599_999), "2025-12-31T23:59:59Z");
+        assert_eq!(date(12_622_780_799_999), "2369-12-31T23:59:59Z");
+        assert_eq!(date(12_622_780_800_000), "2370-01-01T00:00:00Z");
+        assert_eq!(date(u64::MAX), "584556019-04-03T14:25:51Z");
     }
 
     #[test]

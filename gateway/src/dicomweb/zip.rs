@@ -8,15 +8,19 @@
 //! **Invariants.** Only the central header of each file, about 200 bytes, stays in memory. ZIP64 fields are written
 //! only where a value requires them, so that every tool can open a small archive. Nothing is written after an
 //! error, and without the end record no reader accepts the archive as complete.
+//!
+//! The `zip` crate is not used because it writes to a blocking `Write`. An adapter would copy every byte of the study
+//! through a shared buffer, whereas this module passes the content through unchanged.
 
 use std::io;
 
 use bytes::Bytes;
+use chrono::{DateTime, Datelike, Timelike, Utc};
 use futures::{
     Stream, StreamExt, TryStreamExt,
     stream::{self, BoxStream},
 };
-use pacsvault_model::ids::{Date, WallMillis};
+use pacsvault_model::ids::WallMillis;
 
 /// A file that is expected to have so many bytes is announced with ZIP64: it may turn out a gigabyte larger.
 const LARGE_BYTES: u64 = 3 << 30;
@@ -154,10 +158,9 @@ fn short(number: u64) -> u32 {
     u32::try_from(number).unwrap_or(u32::MAX)
 }
 
-/// Date and time as MS-DOS wrote them, in UTC.
+/// Encodes a UTC time in the MS-DOS format, which covers the years 1980 to 2107 in steps of two seconds.
 fn dos_time(time: WallMillis) -> u32 {
-    let text = Date(time).to_string();
-    let mut numbers = text.split(['-', 'T', ':', 'Z']).map(|digits| digits.parse::<u32>().unwrap_or(0));
-    let [year, month, day, hour, minute, second] = std::array::from_fn(|_| numbers.next().unwrap_or(0));
-    (year.clamp(1980, 2107) - 1980) << 25 | month << 21 | day << 16 | hour << 11 | minute << 5 | (second / 2)
+    let time = time.0.try_into().ok().and_then(DateTime::from_timestamp_millis).unwrap_or(DateTime::<Utc>::MAX_UTC);
+    let year = time.year().unsigned_abs().clamp(1980, 2107) - 1980;
+    year << 25 | time.month() << 21 | time.day() << 16 | time.hour() << 11 | time.minute() << 5 | (time.second() / 2)
 }
