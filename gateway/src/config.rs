@@ -13,6 +13,8 @@ use std::{
 
 use pacsvault_authz::dimse::Right;
 use pacsvault_client::{Config as Vault, Settings};
+use pacsvault_gateway_net::tls::Tls;
+use pacsvault_gateway_s3::S3Settings;
 use pacsvault_model::ids::{ProfileName, Tenant};
 use pacsvault_runtime::environment;
 use serde::Deserialize;
@@ -68,17 +70,6 @@ pub enum Commitment {
     AllowDegraded,
 }
 
-/// Certificate and key, and who has to show one, too.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Tls {
-    /// Certificate chain, PEM.
-    pub cert: PathBuf,
-    /// Its key.
-    pub key: PathBuf,
-    /// Peers must show a certificate of these authorities.
-    pub client_ca: Option<PathBuf>,
-}
-
 /// Another AE.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Peer {
@@ -132,21 +123,6 @@ pub struct Web {
     pub origins: Vec<String>,
 }
 
-/// The S3 door.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct S3 {
-    /// Where it listens.
-    pub listen: SocketAddr,
-    /// HTTPS, if there is any.
-    pub tls: Option<Tls>,
-    /// What buckets say of where they are. Signatures may name any region.
-    pub region: String,
-    /// Under these names a bucket may stand in front: `BUCKET.s3.example.org`.
-    pub domains: Vec<String>,
-    /// The longest pause between two walks over the buckets with lifecycle rules.
-    pub lifecycle_every: Duration,
-}
-
 /// All of it.
 #[derive(Debug, Clone)]
 pub struct Config {
@@ -161,7 +137,7 @@ pub struct Config {
     /// DICOMweb.
     pub web: Option<Web>,
     /// S3.
-    pub s3: Option<S3>,
+    pub s3: Option<S3Settings>,
     /// Health and metrics, over plain HTTP.
     pub ops_listen: Option<SocketAddr>,
 }
@@ -242,8 +218,8 @@ struct RawS3 {
 }
 
 impl RawS3 {
-    fn absolute(self, base: &Path) -> S3 {
-        S3 {
+    fn absolute(self, base: &Path) -> S3Settings {
+        S3Settings {
             listen: self.listen,
             tls: self.tls.map(|tls| tls.absolute(base)),
             region: self.region.unwrap_or_else(|| "us-east-1".to_owned()),

@@ -12,11 +12,11 @@ use pacsvault_dicom::{
     sop_class::{RETIRED, STORAGE},
     transfer_syntax::SYNTAXES,
 };
+use pacsvault_gateway_net::limiter;
 
 use crate::{
     config,
     dimse::{association, command::status, commitment, connect, retrieve, server},
-    net::limiter,
 };
 
 const TEMPLATE: &str = include_str!("conformance.md");

@@ -7,8 +7,9 @@
 //!   PACS, backup tool ▶ s3 ───────────────────────────┘
 //! ```
 //!
-//! [`dimse`], [`dicomweb`] and [`s3`] implement the protocols and do not depend on each other. They share the
-//! process state in [`gateway`] and the connection handling in [`net`].
+//! [`dimse`], [`dicomweb`] and the crate [`pacsvault_gateway_s3`] implement the protocols and do not depend on each
+//! other. All three use the connection handling in [`pacsvault_gateway_net`]. The two DICOM protocols also share the
+//! process state in [`gateway`].
 //!
 //! **Invariants.** The gateway has no persistent state, so several gateways can serve one AE title and any of them
 //! can stop. It reports an instance as stored or committed only after the cluster has confirmed it. Data is stored
@@ -23,6 +24,4 @@ pub mod dimse;
 pub mod gateway;
 pub mod ingest;
 pub mod monitoring;
-pub mod net;
-pub mod s3;
 pub mod series_index;

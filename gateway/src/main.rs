@@ -5,7 +5,9 @@ use std::{path::PathBuf, process::ExitCode, time::Duration};
 use anyhow::Context;
 use clap::Parser;
 use pacsvault_client::{Client, Mode};
-use pacsvault_gateway::{config::Config, conformance, dicomweb, dimse, gateway::Gateway, monitoring, net::tls, s3};
+use pacsvault_gateway::{config::Config, conformance, dicomweb, dimse, gateway::Gateway, monitoring};
+use pacsvault_gateway_net::tls;
+use pacsvault_gateway_s3 as s3;
 use pacsvault_runtime::{
     allocator::{Allocator, keep_freed_memory},
     log, outlive_file_limits,
@@ -150,9 +152,9 @@ async fn serve(config: Config, path: PathBuf) -> anyhow::Result<()> {
     if let Some(settings) = config.s3.clone() {
         let (listener, gateway) = (bind(settings.listen).await?, gateway.clone());
         tracing::info!(listen = %settings.listen, tls = settings.tls.is_some(), "S3 endpoint listening");
-        tokio::spawn(s3::lifecycle_worker::run(gateway.clone(), settings.lifecycle_every));
+        tokio::spawn(s3::lifecycle_worker::run(gateway.client.clone(), settings.lifecycle_every));
         doors.spawn(async move {
-            if let Err(error) = s3::serve(gateway, listener, settings).await {
+            if let Err(error) = s3::serve(gateway.client.clone(), gateway.stopped(), listener, settings).await {
                 tracing::error!(%error, "S3 endpoint failed");
             }
         });

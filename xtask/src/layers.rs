@@ -146,10 +146,27 @@ const CRATES: &[Crate] = &[
             "transfer",
         ],
     },
+    Crate { dir: "gateway/net", name: "gateway-net", may_use: &[] },
+    Crate {
+        dir: "gateway/s3",
+        name: "gateway-s3",
+        may_use: &["model", "authz", "ports", "coordinator", "client", "gateway-net"],
+    },
     Crate {
         dir: "gateway",
         name: "gateway",
-        may_use: &["model", "authz", "ports", "runtime", "security", "coordinator", "dicom", "client"],
+        may_use: &[
+            "model",
+            "authz",
+            "ports",
+            "runtime",
+            "security",
+            "coordinator",
+            "dicom",
+            "client",
+            "gateway-net",
+            "gateway-s3",
+        ],
     },
     // The proof.
     Crate { dir: "chaos/disk", name: "simdisk", may_use: &["model", "ports"] },

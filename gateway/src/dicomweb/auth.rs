@@ -17,6 +17,7 @@ use axum::{
 use bytes::Bytes;
 use hyper::body::{Frame, SizeHint};
 use pacsvault_authz::{GrantScope, Permission, policy::grants_allow};
+use pacsvault_gateway_net::limiter::AdmissionHandle;
 use pacsvault_model::wire::v1;
 use pacsvault_ports::trail::{Actor, Trail};
 use pacsvault_security::gate::{Gate, sign_in_person, sign_out_person};
@@ -24,7 +25,6 @@ use serde::Deserialize;
 use serde_json::json;
 
 use super::{pages, response::Failure, state::Shared};
-use crate::net::limiter::AdmissionHandle;
 
 /// An answer whose images are looked up while it is sent: for the same actor.
 struct OnTrail(Trail, Body);

@@ -10,12 +10,13 @@ use axum::{
     response::{IntoResponse, Response},
     routing::{get, post},
 };
+use pacsvault_gateway_net::http_server;
 use pacsvault_runtime::wall_now;
 use pacsvault_security::gate::{Gate, OIDC_PATH, Refusal};
 use tokio::net::TcpListener;
 
 use super::{auth, pages, response::Failure, retrieve, search, share, state::Shared, store};
-use crate::{config::Web, gateway::Gateway, net::http_server};
+use crate::{config::Web, gateway::Gateway};
 
 /// Longest body that is read as a whole, which is the form to sign in. Images are passed on as they come.
 const FORM_BYTES_MAX: usize = 4 << 10;

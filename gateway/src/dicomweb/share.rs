@@ -24,6 +24,7 @@ use pacsvault_dicom::{
     correction::{correct, for_image},
     json as dicom_json,
 };
+use pacsvault_gateway_net::limiter::AdmissionHandle;
 use pacsvault_model::{
     catalog::{CommittedVersion, command::Attribute, shares::SECRET_PREFIX},
     ids::{Date, Extent, Uid, WallMillis},
@@ -45,7 +46,6 @@ use super::{
     state::Shared,
     zip,
 };
-use crate::net::limiter::AdmissionHandle;
 
 /// All addresses of this door begin so, and no other: a proxy can pass on just these.
 pub const PATH: &str = "/share";

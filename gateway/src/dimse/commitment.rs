@@ -21,6 +21,7 @@ use pacsvault_dicom::{
     tags,
     transfer_syntax::{EXPLICIT_LITTLE, IMPLICIT_LITTLE},
 };
+use pacsvault_gateway_net::tls;
 use pacsvault_model::{
     documents::SCRATCH,
     ids::{BucketName, ObjectKey, Place, Tenant, Uid},
@@ -37,7 +38,6 @@ use super::{
 use crate::{
     config::Commitment,
     gateway::{Gateway, value},
-    net::tls,
 };
 
 /// The SOP Class UID of the Storage Commitment Push Model.
@@ -285,7 +285,7 @@ impl Reporter {
         let connected;
         let (association, context) = match &peer.address {
             Some(address) => {
-                let tls = tls::client(config.dicom.tls.as_ref(), &peer)?;
+                let tls = tls::client(config.dicom.tls.as_ref(), peer.tls_ca.as_deref())?;
                 let way = Way { address: address.clone(), called: job.peer.clone(), calling: job.own.clone(), tls };
                 let classes = [(COMMITMENT.to_owned(), vec![EXPLICIT_LITTLE.to_owned(), IMPLICIT_LITTLE.to_owned()])];
                 connected = connect::connect(&way, &classes, true).await?;

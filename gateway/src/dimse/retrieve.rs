@@ -23,6 +23,7 @@ use pacsvault_dicom::{
     tags,
     transfer_syntax::{EXPLICIT_LITTLE, IMPLICIT_LITTLE, is_plain},
 };
+use pacsvault_gateway_net::tls;
 use pacsvault_model::{
     catalog::{CommittedVersion, command::Attribute},
     ids::Uid,
@@ -41,7 +42,6 @@ use crate::{
     convert,
     correction::corrected,
     gateway::{Gateway, question, value},
-    net::tls,
 };
 
 /// What names a patient, a study, a series and an image.
@@ -249,7 +249,7 @@ impl RetrieveService {
         let known = config.peers.get(&destination).filter(|peer| peer.tenant == self.peer.tenant);
         let way = match known.and_then(|peer| Some((peer, peer.address.clone()?))) {
             None => Err(format!("no address is configured for Move Destination {destination}")),
-            Some((peer, address)) => match tls::client(config.dicom.tls.as_ref(), peer) {
+            Some((peer, address)) => match tls::client(config.dicom.tls.as_ref(), peer.tls_ca.as_deref()) {
                 Ok(tls) => Ok(Way { address, called: destination.clone(), calling: config.dicom.title.clone(), tls }),
                 Err(error) => {
                     tracing::warn!(destination, error, "cannot load the TLS configuration for the move destination");

@@ -20,6 +20,7 @@ use pacsvault_dicom::{
     tags,
     transfer_syntax::{self, EXPLICIT_LITTLE, IMPLICIT_LITTLE},
 };
+use pacsvault_gateway_net::{limiter::PreAuthLimiter, tls};
 use pacsvault_ports::{
     BoxFuture,
     trail::{Actor, Trail},
@@ -42,7 +43,6 @@ use super::{
 use crate::{
     config::Peer,
     gateway::Gateway,
-    net::{limiter::PreAuthLimiter, tls},
 };
 
 /// Requests of one association that are answered at once, when the peer agreed on more than one.

@@ -33,7 +33,7 @@ use s3s::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::{
+use crate::{
     bucket_records,
     conditions::{self, source_conditions},
     content::{self, Content, Stored},

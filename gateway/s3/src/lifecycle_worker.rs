@@ -6,15 +6,15 @@
 //! **Invariant.** Expiration uses the ordinary deletion path. Retention and legal holds therefore block it, and
 //! expired versions go to the trash.
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
 use futures::{StreamExt, stream};
-use pacsvault_client::buckets::ListedVersion;
+use pacsvault_client::{Client, buckets::ListedVersion};
 use pacsvault_model::{catalog::CommittedVersion, ids::Tenant, wire::v1};
 use pacsvault_ports::peer::ErrorCode;
 use s3s::{S3ErrorCode, S3Result, dto};
 
-use super::{
+use crate::{
     bucket_records,
     context::RequestContext,
     delete,
@@ -23,7 +23,6 @@ use super::{
     metadata::{is_marker, name_of},
     multipart, tags,
 };
-use crate::gateway::Gateway;
 
 /// Versions that are deleted at once.
 const AT_ONCE: usize = 16;
@@ -65,16 +64,16 @@ impl Ages {
 }
 
 /// Applies the lifecycle rules of all buckets at random intervals of up to `every`. Never returns.
-pub async fn run(gateway: Arc<Gateway>, every: Duration) {
+pub async fn run(client: Client, every: Duration) {
     loop {
         // Gateways that have started together do not walk together.
-        let share = u32::try_from(gateway.client.env().random() % 512).unwrap_or(0);
+        let share = u32::try_from(client.env().random() % 512).unwrap_or(0);
         tokio::time::sleep(every * (512 + share) / 1_024).await;
-        let tenants = gateway.client.call(v1::ListBucketsRequest::default()).await.into_s3();
+        let tenants = client.call(v1::ListBucketsRequest::default()).await.into_s3();
         for tenant in counted(tenants).map(|reply| reply.tenants).unwrap_or_default() {
             let Ok(tenant) = tenant.parse::<Tenant>() else { continue };
-            let context = RequestContext::internal(gateway.client.clone(), tenant);
-            for bucket in counted(gateway.client.buckets().list(&context.tenant).await.into_s3()).unwrap_or_default() {
+            let context = RequestContext::internal(client.clone(), tenant);
+            for bucket in counted(client.buckets().list(&context.tenant).await.into_s3()).unwrap_or_default() {
                 if bucket.settings.iter().any(|setting| setting.name == LIFECYCLE) {
                     counted(apply_rules(&context, &bucket.name).await);
                 }

@@ -8,7 +8,7 @@ use pacsvault_client::buckets::ListedVersion;
 use pacsvault_model::{catalog::buckets::RESERVED, ids::STUDIES, limits::LIST_ROWS_MAX, wire::v1};
 use s3s::{S3ErrorCode, S3Result, dto, s3_error};
 
-use super::{
+use crate::{
     bucket_records,
     context::RequestContext,
     error::IntoS3Result,

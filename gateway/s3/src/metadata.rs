@@ -15,7 +15,7 @@ use pacsvault_model::{
 use s3s::{S3Result, checksum::ChecksumHasher, dto, s3_error};
 use serde::{Deserialize, Serialize};
 
-use super::values::hex;
+use crate::values::hex;
 
 /// A private tag that no DICOM attribute of ours has.
 const TAG: u32 = 0x7fe1_1001;
@@ -69,7 +69,7 @@ pub enum Algorithm {
 /// The checksum among the five fields that requests have for one.
 macro_rules! checksum_in {
     ($it:expr) => {
-        $crate::s3::metadata::Checksum::among([
+        $crate::metadata::Checksum::among([
             &$it.checksum_crc32,
             &$it.checksum_crc32c,
             &$it.checksum_crc64nvme,
@@ -84,7 +84,7 @@ macro_rules! with_checksum {
     ($checksum:expr, $answer:expr) => {{
         let mut it = $answer;
         [it.checksum_crc32, it.checksum_crc32c, it.checksum_crc64nvme, it.checksum_sha1, it.checksum_sha256] =
-            $crate::s3::metadata::Checksum::fields($checksum);
+            $crate::metadata::Checksum::fields($checksum);
         it
     }};
 }

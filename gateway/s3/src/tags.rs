@@ -6,7 +6,7 @@ use bytes::Bytes;
 use pacsvault_model::wire::v1::{self, update_version};
 use s3s::{S3Result, dto, s3_error};
 
-use super::{context::RequestContext, metadata::version_id, versions};
+use crate::{context::RequestContext, metadata::version_id, versions};
 
 /// Tags by their keys.
 pub type Tags = BTreeMap<String, String>;

@@ -1,6 +1,9 @@
 //! TLS configuration for all endpoints. As BCP 195 recommends, it allows TLS 1.2 with forward secrecy and TLS 1.3.
 
-use std::{path::Path, sync::Arc};
+use std::{
+    path::{Path, PathBuf},
+    sync::Arc,
+};
 
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject};
 use tokio_rustls::rustls::{
@@ -9,7 +12,16 @@ use tokio_rustls::rustls::{
     server::WebPkiClientVerifier,
 };
 
-use crate::config::{Peer, Tls};
+/// The certificate of an endpoint, and the authorities that its clients must present a certificate from.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Tls {
+    /// The certificate chain in PEM format.
+    pub cert: PathBuf,
+    /// The private key in PEM format.
+    pub key: PathBuf,
+    /// If set, clients must present a certificate that one of these authorities issued.
+    pub client_ca: Option<PathBuf>,
+}
 
 fn provider() -> Arc<CryptoProvider> {
     Arc::new(aws_lc_rs::default_provider())
@@ -57,12 +69,13 @@ pub fn server(tls: &Tls, protocols: &[&[u8]]) -> Result<Arc<ServerConfig>, Strin
     Ok(Arc::new(config))
 }
 
-/// For connections to a peer, with our own certificate; `None` when it is spoken to in clear.
+/// Returns the configuration for connections to a peer whose certificate one of `authorities` issued. Without
+/// authorities, the connection is unencrypted and the result is `None`.
 ///
 /// # Errors
 /// The files do not fit; in words for people.
-pub fn client(own: Option<&Tls>, peer: &Peer) -> Result<Option<Arc<ClientConfig>>, String> {
-    let Some(authorities) = &peer.tls_ca else { return Ok(None) };
+pub fn client(own: Option<&Tls>, authorities: Option<&Path>) -> Result<Option<Arc<ClientConfig>>, String> {
+    let Some(authorities) = authorities else { return Ok(None) };
     let builder = ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions();
     let builder = builder.map_err(|error| error.to_string())?.with_root_certificates(roots(authorities)?);
     let config = match own {

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use pacsvault_model::wire::v1;
 use s3s::{S3Result, dto, s3_error};
 
-use super::{
+use crate::{
     bucket_records::{self, setting},
     context::RequestContext,
     tags::{self, Tags, pair},

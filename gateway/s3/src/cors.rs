@@ -9,7 +9,7 @@ use pacsvault_client::Client;
 use pacsvault_model::ids::{BucketName, Extent, Tenant};
 use s3s::{S3Result, dto, s3_error};
 
-use super::{
+use crate::{
     auth::{AccessKeyCache, query},
     bucket_records::{self, setting},
     context::RequestContext,

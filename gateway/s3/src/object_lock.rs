@@ -8,7 +8,7 @@ use pacsvault_model::{
 };
 use s3s::{S3ErrorCode, S3Result, dto, s3_error};
 
-use super::{
+use crate::{
     bucket_records,
     context::RequestContext,
     error::custom_error,

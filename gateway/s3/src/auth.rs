@@ -15,6 +15,7 @@ use std::{
 
 use http::{HeaderMap, Uri, header};
 use pacsvault_client::Client;
+use pacsvault_gateway_net::limiter::AdmissionHandle;
 use pacsvault_model::{ids::Tenant, wire::v1};
 use s3s::{
     S3ErrorCode, S3Result,
@@ -24,8 +25,7 @@ use s3s::{
     s3_error,
 };
 
-use super::{error::IntoS3Result, values::millis};
-use crate::net::limiter::AdmissionHandle;
+use crate::{error::IntoS3Result, values::millis};
 
 /// For so long a secret is used without asking again. A secret that was replaced under the same ID works so much longer.
 const REMEMBERED_FOR: Duration = Duration::from_secs(5);

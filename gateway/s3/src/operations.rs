@@ -7,7 +7,7 @@ use pacsvault_model::policy::key_pair::subject_of;
 use pacsvault_ports::trail::{Actor, Trail};
 use s3s::{S3, S3Request, S3Response, S3Result, dto, s3_error};
 
-use super::{
+use crate::{
     acl, auth::Credential, buckets, context::RequestContext, cors, delete, lifecycle, listing, multipart, object_lock,
     object_read, object_write, tags,
 };

@@ -44,4 +44,4 @@ mod tags;
 mod values;
 mod versions;
 
-pub use server::serve;
+pub use server::{S3Settings, serve};

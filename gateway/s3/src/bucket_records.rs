@@ -10,7 +10,7 @@ use pacsvault_model::{
 use pacsvault_ports::peer::ErrorCode;
 use s3s::{S3Error, S3ErrorCode, S3Result, s3_error, xml};
 
-use super::{context::RequestContext, error::IntoS3Result};
+use crate::{context::RequestContext, error::IntoS3Result};
 
 /// Returns the current record of a bucket. The `studies` bucket always exists.
 pub async fn get(context: &RequestContext, bucket: &str) -> S3Result<v1::BucketRecord> {

@@ -13,7 +13,7 @@ use pacsvault_model::{
 };
 use s3s::{S3Error, S3Request, S3Result, TrailingHeaders, dto, s3_error};
 
-use super::{auth::Credential, error::IntoS3Result};
+use crate::{auth::Credential, error::IntoS3Result};
 
 /// The caller, tenant and cluster client of one request. Cheap to clone.
 #[derive(Clone)]

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use pacsvault_model::{catalog::CommittedVersion, ids::ObjectKey, wire::v1};
 use s3s::{S3Result, dto, s3_error};
 
-use super::{
+use crate::{
     bucket_records,
     conditions::{self, Conditions, source_conditions},
     content::{self, Content},
@@ -33,7 +33,7 @@ pub struct ObjectOptions {
 /// Builds [`ObjectOptions`] from the fields that PutObject, CopyObject and CreateMultipartUpload share.
 macro_rules! object_options {
     ($it:expr) => {{
-        use $crate::s3::{acl::is_private, object_write};
+        use $crate::{acl::is_private, object_write};
         let grants = [&$it.grant_full_control, &$it.grant_read, &$it.grant_read_acp, &$it.grant_write_acp];
         let is_other_encryption = $it.server_side_encryption.as_ref().is_some_and(|it| it.as_str() != "AES256");
         let unsupported = [
@@ -55,7 +55,7 @@ macro_rules! object_options {
                 ("content-encoding", $it.content_encoding.as_deref().and_then(object_write::without_chunks)),
                 ("content-language", $it.content_language.clone()),
                 ("content-type", $it.content_type.clone()),
-                ("expires", $it.expires.as_ref().map(|date| $crate::s3::values::millis(date).to_string())),
+                ("expires", $it.expires.as_ref().map(|date| $crate::values::millis(date).to_string())),
             ],
             metadata: $it.metadata.clone(),
             tagging: $it.tagging.clone(),

@@ -19,11 +19,10 @@ use tokio::{io, net::TcpListener};
 use tokio_rustls::TlsAcceptor;
 use tower::ServiceExt;
 
-use super::{
+use crate::{
     limiter::{AdmissionHandle, PreAuthLimiter},
-    tls,
+    tls::{self, Tls},
 };
-use crate::config::Tls;
 
 /// How long a connection may be without a request, or without an answer to a probe.
 const IDLE_FOR: Duration = Duration::from_secs(120);

@@ -1,8 +1,9 @@
 //! The S3 HTTP server. It wraps the `s3s` service with request IDs, CORS, limits and metrics.
 
 use std::{
+    net::SocketAddr,
     sync::{Arc, OnceLock},
-    time::Instant,
+    time::{Duration, Instant},
 };
 
 use axum::{
@@ -12,6 +13,8 @@ use axum::{
     response::Response,
 };
 use http::{HeaderValue, Method, StatusCode, Version, header};
+use pacsvault_client::Client;
+use pacsvault_gateway_net::{http_server, tls::Tls};
 use pacsvault_ports::trail::{RequestId, Trail};
 use s3s::{
     S3Error, S3Result,
@@ -21,13 +24,12 @@ use s3s::{
 };
 use tokio::{net::TcpListener, sync::Semaphore};
 
-use super::{
+use crate::{
     auth::{self, AccessKeyCache, AuthenticatedRequest},
     chunked, compat, cors,
     host::Domains,
     operations::Operations,
 };
-use crate::{config::S3, gateway::Gateway, net::http_server};
 
 /// Longest file in a form of a browser. `s3s` holds it in memory before it asks who sends it.
 const FORM_FILE_BYTES_MAX: u64 = 64 << 20;
@@ -36,9 +38,24 @@ const FORMS_MAX: usize = 8;
 /// Longest XML: the list of 10,000 parts with their checksums has 2 MiB.
 const XML_BYTES_MAX: usize = 4 << 20;
 
+/// The configuration of the S3 endpoint.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct S3Settings {
+    /// The address to listen on.
+    pub listen: SocketAddr,
+    /// If set, the endpoint serves HTTPS.
+    pub tls: Option<Tls>,
+    /// The region that buckets report. Signatures may name any region.
+    pub region: String,
+    /// The domains for virtual-hosted-style requests, such as `BUCKET.s3.example.org`.
+    pub domains: Vec<String>,
+    /// The longest interval between two scans of the buckets that have lifecycle rules.
+    pub lifecycle_every: Duration,
+}
+
 /// The state that all S3 requests share.
 struct S3Server {
-    gateway: Arc<Gateway>,
+    client: Client,
     service: S3Service,
     access_keys: AccessKeyCache,
     domains: Domains,
@@ -53,7 +70,7 @@ impl S3Server {
         let busy =
             |_| s3_error!(SlowDown, "too many concurrent POST uploads; retry the request, or use a presigned PUT");
         let _turn = is_form.then(|| self.forms.try_acquire()).transpose().map_err(busy)?;
-        auth::check_date(request.headers(), self.gateway.client.env().wall().0)?;
+        auth::check_date(request.headers(), self.client.env().wall().0)?;
         let request = if is_form { compat::with_file_name(request).await? } else { request };
         let answered =
             self.service.call(chunked::checked(auth::with_hoisted(request)).map(s3s::Body::http_body_unsync)).await;
@@ -61,45 +78,46 @@ impl S3Server {
     }
 }
 
-/// Serves until the gateway stops.
+/// Serves S3 requests until `stopped` resolves.
 ///
 /// # Errors
 /// The certificate cannot be used.
-pub async fn serve(gateway: Arc<Gateway>, listener: TcpListener, settings: S3) -> anyhow::Result<()> {
-    let (access_keys, domains) = (AccessKeyCache::new(gateway.client.clone()), Domains(settings.domains.into()));
+pub async fn serve(
+    client: Client,
+    stopped: impl Future<Output = ()>,
+    listener: TcpListener,
+    settings: S3Settings,
+) -> anyhow::Result<()> {
+    let (access_keys, domains) = (AccessKeyCache::new(client.clone()), Domains(settings.domains.into()));
     let region: Arc<str> = settings.region.into();
     let mut limits = S3Config::default();
     (limits.post_object_max_file_size, limits.xml_max_body_size) = (FORM_FILE_BYTES_MAX, XML_BYTES_MAX);
     limits.form_max_fields_size = XML_BYTES_MAX;
-    let mut builder = S3ServiceBuilder::new(Operations { client: gateway.client.clone(), region: region.clone() });
+    let mut builder = S3ServiceBuilder::new(Operations { client: client.clone(), region: region.clone() });
     builder.set_config(Arc::new(StaticConfigProvider::new(Arc::new(limits))));
     builder.set_auth(access_keys.clone());
     builder.set_access(access_keys.clone());
     builder.set_host(domains.clone());
     let (service, forms) = (builder.build(), Semaphore::new(FORMS_MAX));
-    let server = Arc::new(S3Server { gateway: gateway.clone(), service, access_keys, domains, forms, region });
-    http_server::serve(gateway.stopped(), listener, settings.tls, Router::new().fallback(handle).with_state(server))
-        .await
+    let server = Arc::new(S3Server { client, service, access_keys, domains, forms, region });
+    http_server::serve(stopped, listener, settings.tls, Router::new().fallback(handle).with_state(server)).await
 }
 
 /// Handles one request under a new request ID, and records its metrics.
 async fn handle(State(server): State<Arc<S3Server>>, mut request: Request) -> Response {
     let (began, seen) = (Instant::now(), Arc::new(OnceLock::<AuthenticatedRequest>::new()));
-    let id = RequestId::new(server.gateway.client.env().random());
+    let id = RequestId::new(server.client.env().random());
     request.extensions_mut().insert(seen.clone());
     let brings_body = request.version() < Version::HTTP_2 && !request.body().is_end_stream();
     let answered = Trail::of(id.clone(), "S3").follow(async {
         let asked = cors::CorsRequest::of(&request, &server.domains);
         if request.method() == Method::OPTIONS {
-            return cors::preflight(&server.gateway.client, &server.access_keys, asked)
-                .await
-                .unwrap_or_else(error_response);
+            return cors::preflight(&server.client, &server.access_keys, asked).await.unwrap_or_else(error_response);
         }
         let mut response = server.dispatch(request).await.unwrap_or_else(error_response);
         if let Some(asked) = asked {
             // Without the headers a browser shows nothing, which is safe.
-            let allowed =
-                asked.allowed(&server.gateway.client, &server.access_keys, seen.get().map(|seen| &seen.tenant)).await;
+            let allowed = asked.allowed(&server.client, &server.access_keys, seen.get().map(|seen| &seen.tenant)).await;
             response.headers_mut().extend(allowed.ok().flatten().unwrap_or_default());
         }
         response

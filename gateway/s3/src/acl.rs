@@ -4,7 +4,7 @@
 
 use s3s::{S3Error, S3Result, dto, s3_error};
 
-use super::{bucket_records, context::RequestContext, versions};
+use crate::{bucket_records, context::RequestContext, versions};
 
 /// Returns whether a request grants rights only to the owner.
 pub fn is_private(canned: Option<&str>, grants: &[&Option<String>]) -> bool {
@@ -16,10 +16,10 @@ macro_rules! check_private {
     ($it:expr) => {{
         let grants =
             [&$it.grant_full_control, &$it.grant_read, &$it.grant_read_acp, &$it.grant_write, &$it.grant_write_acp];
-        if $crate::s3::acl::is_private($it.acl.as_ref().map(|acl| acl.as_str()), &grants) {
+        if $crate::acl::is_private($it.acl.as_ref().map(|acl| acl.as_str()), &grants) {
             Ok(())
         } else {
-            Err($crate::s3::acl::no_acls())
+            Err($crate::acl::no_acls())
         }
     }};
 }

@@ -10,7 +10,7 @@ use pacsvault_model::{
 use pacsvault_ports::peer::{Class, Freshness};
 use s3s::{S3ErrorCode, S3Result, s3_error};
 
-use super::{
+use crate::{
     bucket_records,
     context::RequestContext,
     error::{IntoS3Result, with_headers},

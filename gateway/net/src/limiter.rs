@@ -1,6 +1,6 @@
 //! Limits the connections that have not yet authenticated or requested an association.
 //!
-//! **Invariants.** Each listener has at most [`PENDING_MAX`] pending connections, and each of them stays pending
+//! **Invariants.** Each listener has at most `PENDING_MAX` pending connections, and each of them stays pending
 //! for at most [`PENDING_TIMEOUT`]. A new connection is never rejected. Instead, the limiter closes the oldest
 //! pending connection of the address that has the most, so a client that opens many connections evicts its own.
 
@@ -20,7 +20,7 @@ use tokio::{
 /// The limit per listener. Three listeners and 256 associations fit within the usual limit of 1,024 file descriptors.
 const PENDING_MAX: usize = 192;
 /// How long a connection may remain pending (`SPEC: PS3.8 §9.1.4`, ARTIM).
-pub(crate) const PENDING_TIMEOUT: Duration = Duration::from_secs(30);
+pub const PENDING_TIMEOUT: Duration = Duration::from_secs(30);
 /// The delay after `accept` fails.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(20);
 
@@ -56,6 +56,7 @@ fn lock(waiting: &Mutex<Waiting>) -> MutexGuard<'_, Waiting> {
 }
 
 impl PreAuthLimiter {
+    /// Creates a limiter for the connections of `listener`.
     pub fn new(listener: TcpListener) -> Self {
         Self { listener, waiting: Arc::default(), count: 0 }
     }

@@ -10,7 +10,7 @@ use http::header;
 use pacsvault_model::catalog::CommittedVersion;
 use s3s::{S3Response, S3Result, dto, s3_error};
 
-use super::{
+use crate::{
     bucket_records,
     conditions::Conditions,
     content,

@@ -17,7 +17,7 @@ use pacsvault_model::{
 use pacsvault_ports::peer::accepted;
 use s3s::{S3ErrorCode, S3Result, dto, s3_error};
 
-use super::{
+use crate::{
     bucket_records,
     content::{self, Content, Stored},
     context::RequestContext,

@@ -7,7 +7,7 @@ use http::header;
 use pacsvault_model::{catalog::CommittedVersion, ids::ObjectKey};
 use s3s::{S3Result, dto, s3_error};
 
-use super::{
+use crate::{
     context::RequestContext,
     error::with_headers,
     metadata::{ObjectMetadata, is_marker},
@@ -26,7 +26,7 @@ pub struct Conditions {
 /// Builds the [`Conditions`] that a copy request places on its source.
 macro_rules! source_conditions {
     ($it:expr) => {
-        $crate::s3::conditions::Conditions {
+        $crate::conditions::Conditions {
             if_match: $it.copy_source_if_match.clone(),
             if_none_match: $it.copy_source_if_none_match.clone(),
             if_modified_since: $it.copy_source_if_modified_since.clone(),

@@ -3,7 +3,7 @@
 use pacsvault_model::{catalog::buckets::Kind, ids::STUDIES, wire::v1};
 use s3s::{S3ErrorCode, S3Result, dto, s3_error};
 
-use super::{
+use crate::{
     acl::check_private,
     bucket_records::{self, setting},
     context::RequestContext,

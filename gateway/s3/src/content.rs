@@ -27,7 +27,7 @@ use s3s::{
     dto, s3_error,
 };
 
-use super::{
+use crate::{
     context::RequestContext,
     error::{IntoS3Result, custom_error},
     metadata::{Algorithm, Checksum, ObjectMetadata, checksum_in},
