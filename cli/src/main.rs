@@ -11,7 +11,6 @@ mod context;
 mod failure;
 mod output;
 mod resolve;
-mod synthetic;
 mod token_cache;
 
 use std::{ffi::OsString, process::ExitCode};

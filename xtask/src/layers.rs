@@ -117,9 +117,14 @@ const CRATES: &[Crate] = &[
         name: "transfer",
         may_use: &["model", "ports", "files", "coordinator", "view", "dicom", "client"],
     },
+    Crate {
+        dir: "cli/admin",
+        name: "admin",
+        may_use: &["model", "ports", "files", "keys", "runtime", "security", "coordinator", "view", "transport", "client"],
+    },
     Crate { dir: "cli/syslog", name: "syslog", may_use: &["model", "ports", "files", "runtime", "view", "client"] },
     Crate { dir: "cli/webhook", name: "webhook", may_use: &["model", "ports", "security", "client"] },
-    Crate { dir: "cli/dev", name: "dev", may_use: &["model", "ports", "files", "view", "client"] },
+    Crate { dir: "cli/dev", name: "dev", may_use: &["model", "ports", "files", "view", "dicom", "client"] },
     Crate { dir: "cli/bench", name: "bench", may_use: &["model", "ports", "coordinator", "client"] },
     Crate {
         dir: "cli",
@@ -143,6 +148,7 @@ const CRATES: &[Crate] = &[
             "dev",
             "webhook",
             "syslog",
+            "admin",
             "transfer",
         ],
     },

@@ -4,6 +4,8 @@
 //! files, so it behaves like a production cluster. The [`supervisor`] runs in the foreground, and other processes
 //! control it with the functions in [`operations`]. The supervisor sets up the cluster by running the current
 //! executable, which must therefore be the `pacsvault` command.
+//!
+//! [`synthetic`] generates studies to store in such a cluster.
 
 mod command;
 mod control;
@@ -16,6 +18,7 @@ mod readiness;
 pub mod selection;
 mod signals;
 pub mod supervisor;
+pub mod synthetic;
 mod topology;
 
 pub use error::{Error, PortOrigin};

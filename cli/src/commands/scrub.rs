@@ -3,24 +3,20 @@
 //! **Invariants.** With `--wait`, the command succeeds only if every selected volume completed a full pass during this
 //! run, stayed reachable until the end, and had no corrupt shard.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    time::Duration,
-};
+use std::collections::{BTreeMap, BTreeSet};
 
-use pacsvault_client::{Client, target_of};
+use pacsvault_admin::scrub::{ManualScrub, ScrubTarget, VolumeResult, WaitError};
 use pacsvault_model::{
-    ids::{NodeId, VolumeId},
-    layout::{Layout, Node, NodeState},
+    ids::NodeId,
+    layout::{Layout, NodeState},
 };
-use pacsvault_ports::peer::{ErrorCode, GetStatus, RequestError, VolumeStatus};
+use pacsvault_ports::peer::{ErrorCode, VolumeStatus};
 use pacsvault_runtime::wall_now;
 use pacsvault_view::{
     json,
     text::{ago, volume_name},
 };
 use serde_json::{Value, json};
-use tokio::time::{Instant, sleep};
 
 use super::shared::health::AGES;
 use crate::{
@@ -30,19 +26,6 @@ use crate::{
     output::{counted, table},
     resolve,
 };
-
-/// Pause between two looks.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// How long one node has to tell its status.
-const ANSWER_WITHIN: Duration = Duration::from_secs(3);
-/// A node that is silent for longer is not waited for.
-const SILENCE_MAX: Duration = Duration::from_secs(60);
-
-/// One node, and which of its volumes; all when none.
-struct Asked<'a> {
-    node: &'a Node,
-    volumes: BTreeSet<VolumeId>,
-}
 
 /// Verifies, or tells.
 pub async fn run(context: &Context, command: ScrubCommand) -> Result<(), Failure> {
@@ -56,17 +39,8 @@ async fn scrub(context: &Context, args: &Scrub) -> Result<(), Failure> {
     let client = context.connect()?;
     let layout = client.layout().await?;
     let asked = asked(&layout, args)?;
-    let mut before = BTreeMap::new();
-    for one in &asked {
-        before.extend(volumes_of(&client, one).await?);
-        let target = target_of(one.node);
-        if one.volumes.is_empty() {
-            client.admin().start_scrub(&target, None).await?;
-        }
-        for volume in &one.volumes {
-            client.admin().start_scrub(&target, Some(*volume)).await?;
-        }
-    }
+    let scrub = ManualScrub::start(&client, asked).await?;
+    let before = scrub.volumes();
     let shards: u64 = before.values().map(|volume| volume.shards).sum();
     let what = format!("{} on {}", counted(shards, "shard"), counted(before.len(), "volume"));
     if !args.wait {
@@ -76,15 +50,14 @@ async fn scrub(context: &Context, args: &Scrub) -> Result<(), Failure> {
             .either(&value, || format!("Started scrubbing {what}. Follow the progress with `pacsvault scrub status`."));
         return Ok(());
     }
-    let after = wait(context, &client, &asked, &before).await?;
+    let bar = context.out.count_bar(shards);
+    let waited = scrub.wait(tokio::signal::ctrl_c(), |verified| bar.set_position(verified)).await;
+    let results = waited.inspect_err(|_| bar.abandon())?;
+    bar.finish_and_clear();
     let mut damaged = 0;
-    for (volume, now) in &after {
-        let then = before.get(volume).map(|volume| &volume.scrub);
-        let since = |now: u64, then: Option<u64>| now.saturating_sub(then.unwrap_or_default());
-        let verified = since(now.scrub.verified, then.map(|it| it.verified));
-        let found = since(now.scrub.damaged, then.map(|it| it.damaged));
+    for VolumeResult { volume, verified, corrupt: found } in results {
         damaged += found;
-        let name = volume_name(&layout, *volume);
+        let name = volume_name(&layout, volume);
         let value = json!({"volume": volume.to_string(), "verified": verified, "corrupt": found});
         context.out.either(&value, || {
             format!("Scrubbed volume {name}: {} verified, {found} corrupt", counted(verified, "shard"))
@@ -100,11 +73,11 @@ async fn scrub(context: &Context, args: &Scrub) -> Result<(), Failure> {
 }
 
 /// Who is to verify what.
-fn asked<'a>(layout: &'a Layout, args: &Scrub) -> Result<Vec<Asked<'a>>, Failure> {
-    let mut by_node: BTreeMap<NodeId, Asked> = BTreeMap::new();
+fn asked<'a>(layout: &'a Layout, args: &Scrub) -> Result<Vec<ScrubTarget<'a>>, Failure> {
+    let mut by_node: BTreeMap<NodeId, ScrubTarget> = BTreeMap::new();
     for text in &args.nodes {
         let node = resolve::cluster::node(layout, text)?;
-        by_node.insert(node.id, Asked { node, volumes: BTreeSet::new() });
+        by_node.insert(node.id, ScrubTarget { node, volumes: BTreeSet::new() });
     }
     for text in &args.volumes {
         let volume = resolve::cluster::volume(layout, text)?;
@@ -113,7 +86,7 @@ fn asked<'a>(layout: &'a Layout, args: &Scrub) -> Result<Vec<Asked<'a>>, Failure
             .ok_or_else(|| Failure::usage(format!("volume {text} does not belong to any node")))?;
         let whole = by_node.get(&node.id).is_some_and(|asked| asked.volumes.is_empty());
         if !whole {
-            by_node.entry(node.id).or_insert(Asked { node, volumes: BTreeSet::new() }).volumes.insert(volume.id);
+            by_node.entry(node.id).or_insert(ScrubTarget { node, volumes: BTreeSet::new() }).volumes.insert(volume.id);
         }
     }
     if args.nodes.is_empty() && args.volumes.is_empty() {
@@ -121,63 +94,19 @@ fn asked<'a>(layout: &'a Layout, args: &Scrub) -> Result<Vec<Asked<'a>>, Failure
             .nodes
             .values()
             .filter(|node| matches!(node.state, NodeState::Up | NodeState::Suspect) && node.roles.storage);
-        by_node.extend(holding.map(|node| (node.id, Asked { node, volumes: BTreeSet::new() })));
+        by_node.extend(holding.map(|node| (node.id, ScrubTarget { node, volumes: BTreeSet::new() })));
     }
     Ok(by_node.into_values().collect())
 }
 
-async fn volumes_of(client: &Client, asked: &Asked<'_>) -> Result<BTreeMap<VolumeId, VolumeStatus>, RequestError> {
-    let status = client.call_node(&target_of(asked.node), GetStatus, ANSWER_WITHIN).await?.response;
-    let of_interest = |volume: &VolumeStatus| asked.volumes.is_empty() || asked.volumes.contains(&volume.volume);
-    Ok(status.volumes.into_iter().filter(of_interest).map(|volume| (volume.volume, volume)).collect())
-}
-
-/// Until no volume is in a hurry any more.
-async fn wait(
-    context: &Context,
-    client: &Client,
-    asked: &[Asked<'_>],
-    before: &BTreeMap<VolumeId, VolumeStatus>,
-) -> Result<BTreeMap<VolumeId, VolumeStatus>, Failure> {
-    let bar = context.out.count_bar(before.values().map(|volume| volume.shards).sum());
-    let mut heard = Instant::now();
-    // The listener outlives each iteration, because a signal that arrives while there is none is discarded.
-    let mut interrupted = std::pin::pin!(tokio::signal::ctrl_c());
-    loop {
-        let mut now = BTreeMap::new();
-        let mut silent = None;
-        for one in asked {
-            match volumes_of(client, one).await {
-                Ok(volumes) => now.extend(volumes),
-                Err(fault) => silent = Some((one.node.name.clone(), fault)),
+impl From<WaitError> for Failure {
+    fn from(error: WaitError) -> Self {
+        let message = error.to_string();
+        match error {
+            WaitError::NodeUnresponsive { .. } => {
+                Self::failed(ErrorCode::NodesDown, message).hint("scrub its volumes again when the node is back")
             }
-        }
-        match silent {
-            None => heard = Instant::now(),
-            Some((name, fault)) if heard.elapsed() > SILENCE_MAX => {
-                bar.abandon();
-                let text = format!("cannot finish the scrub: node {name} stopped responding: {fault}");
-                return Err(
-                    Failure::failed(ErrorCode::NodesDown, text).hint("scrub its volumes again when the node is back")
-                );
-            }
-            Some(_) => {}
-        }
-        let verified = now.values().map(|volume| {
-            let then = before.get(&volume.volume).map_or(0, |volume| volume.scrub.verified);
-            volume.scrub.verified.saturating_sub(then)
-        });
-        bar.set_position(verified.sum());
-        if now.len() >= before.len() && !now.values().any(|volume| volume.scrub.hurried) {
-            bar.finish_and_clear();
-            return Ok(now);
-        }
-        tokio::select! {
-            () = sleep(LOOK_EVERY) => {}
-            _ = &mut interrupted => {
-                bar.abandon();
-                return Err(Failure::failed(ErrorCode::Interrupted, "stopped waiting; the scrub continues in the background"));
-            }
+            WaitError::Interrupted => Self::failed(ErrorCode::Interrupted, message),
         }
     }
 }

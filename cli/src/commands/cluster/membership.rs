@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use pacsvault_admin::discovery::{self, Found, Inconclusive};
 use pacsvault_client::{Client, config::check_endpoint};
 use pacsvault_model::layout::{
     Profile,
@@ -11,11 +12,15 @@ use pacsvault_ports::peer::{Call, ErrorCode, InitCluster, JoinVia, Joined, PeerE
 use pacsvault_runtime::wall_now;
 use serde_json::json;
 
-use super::{
-    discovery::{self, Found},
-    plan,
+use super::plan;
+use crate::{
+    args::Membership,
+    commands::shared::keyring,
+    context::Context,
+    failure::Failure,
+    output::{done, remark},
+    resolve,
 };
-use crate::{args::Membership, commands::shared::keyring, context::Context, failure::Failure, output::done, resolve};
 
 /// How long a change of membership may take: a join replicates the whole catalog's snapshot before it is answered.
 const CHANGE_WITHIN: Duration = Duration::from_secs(60);
@@ -28,7 +33,8 @@ pub async fn run(context: &Context, command: Membership) -> Result<(), Failure> 
             let address = node.unwrap_or_else(|| client.config().endpoints[0].clone());
             let profiles = possible_profiles(&sites, witness, profiles.into_iter().map(|profile| profile.0).collect())?;
             let there = "The cluster is already initialized. Run `pacsvault status` to see its state.";
-            if once && discovery::wait(&client, &address, within).await? == Found::Cluster {
+            let print_waiting = |missing: &str| remark(format!("waiting for all endpoints: {missing}"));
+            if once && discovery::wait(&client, &address, within, print_waiting).await? == Found::Cluster {
                 return done(context.out, there);
             }
             keyring::remind(client.config().keyring.as_deref());
@@ -50,6 +56,13 @@ pub async fn run(context: &Context, command: Membership) -> Result<(), Failure> 
             member(context, &client, &node, JoinVia { seeds }, "").await
         }
         Membership::TransferLeader { node } => transfer(context, &client, &node).await,
+    }
+}
+
+impl From<Inconclusive> for Failure {
+    fn from(error: Inconclusive) -> Self {
+        Self::failed(ErrorCode::Timeout, error.to_string())
+            .hint("start these nodes, or list only running nodes in --endpoints")
     }
 }
 

@@ -1,6 +1,5 @@
 //! The `cluster` commands.
 
-mod discovery;
 mod eviction_webhook;
 mod membership;
 mod plan;

@@ -10,15 +10,14 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use pacsvault_admin::keyring::{self, Retirement, load, load_root_key};
 use pacsvault_files::Taken;
-use pacsvault_keys::{Guarded, Keyring, Provider, file::ROOT_KEY, shares};
+use pacsvault_keys::{Guarded, Provider, shares};
 use pacsvault_model::ids::WallMillis;
 use pacsvault_ports::peer::ErrorCode;
 use pacsvault_runtime::wall_now;
-use pacsvault_security::credentials::Trust;
 use serde_json::json;
 
-use super::shared::keyring::{load, root_in, root_key};
 use crate::{
     args::{Key, Provider as Guard},
     context::Context,
@@ -130,10 +129,7 @@ async fn rewrap(context: &Context) -> Result<(), Failure> {
 }
 
 fn rotate(context: &Context, path: &Path, from: WallMillis) -> Result<(), Failure> {
-    let Guarded { keyring, provider } = load(path)?;
-    let newest = keyring.generations.keys().next_back().copied().unwrap_or(0) + 1;
-    let keyring = keyring.with_generations(&root_key(path)?, newest, from)?;
-    Guarded { keyring, provider }.save(path, Taken::Replace)?;
+    let newest = keyring::rotate(path, from)?;
     let from = time_text(from.0);
     context.out.either(&json!({"generation": newest, "active_from": from, "keyring": path_text(path)}), || {
         format!(
@@ -145,29 +141,10 @@ fn rotate(context: &Context, path: &Path, from: WallMillis) -> Result<(), Failur
 }
 
 async fn retire(context: &Context, path: &Path) -> Result<(), Failure> {
-    let (Guarded { mut keyring, provider }, client) = (load(path)?, context.connect()?);
-    if keyring.exported.is_none() {
-        return Err(Failure::usage(
-            "cannot retire key generations before recovery shares are exported: rebuilding a lost catalog requires \
-             the old generations",
-        )
-        .hint("run `pacsvault key export` first"));
-    }
-    let present = keyring.present(wall_now());
-    // It looks at everything, also at what instances share.
-    let outdated = client.coordinator().rewrap(&|_| ()).await?;
-    if outdated > 0 || client.admin().keys_in_use().await?.keys().any(|number| *number < present) {
-        let hint =
-            "distribute the current keyring.toml to all nodes, gateways and clients, then run this command again";
-        return Err(
-            Failure::usage("cannot retire key generations: some data was still using an older generation").hint(hint)
-        );
-    }
-    let kept = keyring.generations.split_off(&present);
-    let retired: Vec<u32> = std::mem::replace(&mut keyring.generations, kept).into_keys().collect();
-    Guarded { keyring, provider }.save(path, Taken::Replace)?;
+    let guarded = load(path)?;
+    let Retirement { retired, active } = keyring::retire(&context.connect()?, path, guarded).await?;
     context.out.either(&json!({"retired": retired}), || match retired.len() {
-        0 => format!("No key generation is older than the active generation ({present})."),
+        0 => format!("No key generation is older than the active generation ({active})."),
         _ => format!("Retired key generations {retired:?}.\n\n{HAND_OUT} Then destroy all older copies of the file."),
     });
     Ok(())
@@ -175,7 +152,7 @@ async fn retire(context: &Context, path: &Path) -> Result<(), Failure> {
 
 fn export(context: &Context, path: &Path, (count, threshold): (u8, u8), out: Option<&Path>) -> Result<(), Failure> {
     let Guarded { mut keyring, provider } = load(path)?;
-    let root = root_key(path)?;
+    let root = load_root_key(path)?;
     // Shares of another cluster's root would be found out on the day when they are needed.
     keyring.clone().with_generations(&root, 1, WallMillis(0))?;
     let lines = shares::split(&root, keyring.cluster, count, threshold)?;
@@ -218,35 +195,9 @@ fn export(context: &Context, path: &Path, (count, threshold): (u8, u8), out: Opt
 }
 
 fn import(context: &Context, path: &Path, files: &[PathBuf], generations: u32) -> Result<(), Failure> {
-    let present = path.exists().then(|| Guarded::load(path)).transpose().map_err(|error| {
-        let hint = format!(
-            "if the key provider is permanently unavailable, move {} elsewhere and run this command again",
-            path_text(path)
-        );
-        Failure::from(error).hint(hint)
-    })?;
-    let cluster = match &present {
-        Some(present) => present.keyring.cluster,
-        None => {
-            let ca = path.with_file_name("ca.pem");
-            let text = fs::read_to_string(&ca).map_err(|error| Failure::file("read", &ca, &error))?;
-            Trust::parse(&text, &path_text(&ca))?.cluster()
-        }
-    };
-    let root = root_in(files, cluster)?;
-    if let Some(present) = present {
-        // Another cluster's, or another life's, would open nothing.
-        present.keyring.with_generations(&root, 1, WallMillis(0))?;
-    } else {
-        let mut keyring = Keyring::first(cluster, &root).with_generations(&root, generations, WallMillis(0))?;
-        keyring.exported = Some(wall_now());
-        Guarded { keyring, provider: None }.save(path, Taken::Keep)?;
+    let key = keyring::import(path, files, generations, || {
         remark(format!("Recovered {} with {}.", path_text(path), counted(generations as usize, "generation")));
-    }
-    let key = path.with_file_name(ROOT_KEY);
-    if !key.exists() {
-        root.save(&key)?;
-    }
+    })?;
     context.out.either(&json!({"root_key": path_text(&key), "keyring": path_text(path)}), || {
         format!("The root key is in {}. Delete this file when you no longer need it.", path_text(&key))
     });

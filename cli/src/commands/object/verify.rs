@@ -5,13 +5,11 @@
 
 use std::collections::BTreeMap;
 
+use pacsvault_admin::redundancy::{ShardCounts, Summary, tolerated_failures};
 use pacsvault_coordinator::{ShardCheck, ShardFinding};
 use pacsvault_model::{
     catalog::CommittedVersion,
-    layout::{
-        DurabilityTarget, Failures, Layout,
-        survival::{Held, covers, strongest, survives},
-    },
+    layout::{Failures, Layout, survival::covers},
 };
 use pacsvault_ports::peer::ErrorCode;
 use serde_json::{Value, json};
@@ -27,117 +25,6 @@ use crate::{
 /// Objects whose shards are asked for together: enough to keep all volumes busy, little to repeat.
 const OBJECTS_AT_ONCE: usize = 64;
 
-#[derive(Default)]
-struct Counts {
-    proven: u64,
-    missing: u64,
-    away: u64,
-    damaged: u64,
-}
-
-impl Counts {
-    fn add(&mut self, finding: &ShardFinding) {
-        match finding {
-            ShardFinding::Proven => self.proven += 1,
-            ShardFinding::Missing => self.missing += 1,
-            ShardFinding::Away(_) => self.away += 1,
-            ShardFinding::Damaged(_) => self.damaged += 1,
-        }
-    }
-}
-
-/// Objects by what was found of them. An object is counted in each line that is true of it.
-#[derive(Default)]
-struct Tally {
-    objects: u64,
-    whole: u64,
-    damaged: u64,
-    unreadable: u64,
-    away: u64,
-    degraded: u64,
-    weak: u64,
-}
-
-impl Tally {
-    /// `claims` is what the proven shards survive, `promised` what they should.
-    fn add(&mut self, checks: &[ShardCheck], claims: &[Failures], promised: &DurabilityTarget) {
-        let any = |of: fn(&ShardFinding) -> bool| u64::from(checks.iter().any(|check| of(&check.finding)));
-        self.objects += 1;
-        let (proven, kept) =
-            (checks.iter().all(|check| check.finding == ShardFinding::Proven), covers(claims, promised));
-        self.whole += u64::from(proven && kept);
-        self.weak += u64::from(proven && !kept);
-        self.damaged += any(|finding| matches!(finding, ShardFinding::Damaged(_)));
-        self.away += any(|finding| matches!(finding, ShardFinding::Away(_)));
-        self.degraded += any(|finding| *finding == ShardFinding::Missing);
-        self.unreadable += u64::from(claims.is_empty());
-    }
-
-    fn value(&self) -> Value {
-        json!({
-            "objects": self.objects, "fully_redundant": self.whole, "corrupt": self.damaged, "unreadable": self.unreadable,
-            "unreachable": self.away, "missing": self.degraded, "below_target": self.weak,
-        })
-    }
-
-    fn words(&self) -> String {
-        let mut text = format!("{} of {} fully redundant", self.whole, counted(self.objects, "object"));
-        if self.whole == self.objects {
-            return text + ": all shards were verified and the durability target is met";
-        }
-        for (count, what) in [
-            (self.away, "with shards on unreachable volumes"),
-            (self.degraded, "with missing shards awaiting repair"),
-            (self.damaged, "with corrupt shards"),
-            (self.weak, "with intact shards whose placement is below the durability target"),
-            (self.unreadable, "currently unreadable"),
-        ] {
-            if count > 0 {
-                text.push_str(&format!("; {count} {what}"));
-            }
-        }
-        text
-    }
-
-    /// Success only when all are whole.
-    fn conclude(&self) -> Result<(), Failure> {
-        if self.whole == self.objects {
-            return Ok(());
-        }
-        let (damaged, unreadable) = (counted(self.damaged, "object"), self.unreadable);
-        if self.damaged > 0 {
-            let text = format!("verification found corrupt shards in {damaged}; {unreadable} currently unreadable");
-            let hint = "reads skip corrupt shards, and repair rebuilds them automatically; follow its progress with \
-                        `pacsvault repair status`";
-            return Err(Failure::failed(ErrorCode::CorruptionDetected, text).hint(hint));
-        }
-        let lacking = counted(self.objects - self.whole, "object");
-        let text = match (self.unreadable, self.away) {
-            (0, 0) if self.degraded == 0 => {
-                format!("verification found no corruption, but found {lacking} below the durability target")
-            }
-            (0, 0) => {
-                format!("verification found no corruption, but found {lacking} with missing shards awaiting repair")
-            }
-            (0, _) => {
-                format!(
-                    "cannot verify all shards of {lacking}: some volumes are unreachable; no corruption was found in \
-                     the other shards"
-                )
-            }
-            (_, _) => {
-                format!("verification found too few available shards: {unreadable} of {lacking} currently unreadable")
-            }
-        };
-        let hint = if self.away > 0 {
-            "run `pacsvault status` to find the nodes and volumes that are down, and verify again after they recover"
-        } else {
-            "run `pacsvault repair status` to see the progress of repair and whether it is blocked"
-        };
-        Err(Failure::failed(ErrorCode::Degraded, text).hint(hint))
-    }
-}
-
 /// Re-reads every shard.
 pub async fn run(context: &Context, args: Verify) -> Result<(), Failure> {
     let client = context.connect()?;
@@ -147,12 +34,12 @@ pub async fn run(context: &Context, args: Verify) -> Result<(), Failure> {
         Err(scope) => all_of(&client, (&text, &scope)).await?,
     };
     let layout = client.layout().await?;
-    let mut total: BTreeMap<(String, String), Counts> = BTreeMap::new();
-    let mut tally = Tally::default();
+    let mut total: BTreeMap<(String, String), ShardCounts> = BTreeMap::new();
+    let mut tally = Summary::default();
     let bar = context.out.bytes_bar(found.iter().map(|sealed| sealed.commit.size_bytes).sum());
     for chunk in found.chunks(OBJECTS_AT_ONCE) {
         for (sealed, checks) in client.verification().verify_objects(chunk).await? {
-            let claims = claims(&sealed, &checks, &layout);
+            let claims = tolerated_failures(&sealed, &checks, &layout);
             tally.add(&checks, &claims, &sealed.durability_target);
             for check in &checks {
                 total.entry(place_of(check, &layout)).or_default().add(&check.finding);
@@ -167,12 +54,12 @@ pub async fn run(context: &Context, args: Verify) -> Result<(), Failure> {
     }
     bar.finish_and_clear();
     if context.out.json {
-        context.out.value(&json!({ "summary": tally.value() }));
+        context.out.value(&json!({ "summary": summary_value(&tally) }));
     } else {
         context.out.say(totals_table(&total));
-        context.out.say(tally.words());
+        context.out.say(summary_text(&tally));
     }
-    tally.conclude()
+    conclude(&tally)
 }
 
 /// What is not good about one object.
@@ -188,6 +75,70 @@ fn tell(context: &Context, (sealed, checks): (&CommittedVersion, &[ShardCheck]),
         let (site, node) = place_of(check, layout);
         context.out.say(format!("  stripe {} shard {} on {node} ({site}): {what}", check.stripe, check.shard));
     }
+}
+
+fn summary_value(summary: &Summary) -> Value {
+    json!({
+        "objects": summary.objects, "fully_redundant": summary.fully_redundant, "corrupt": summary.corrupt, "unreadable": summary.unreadable,
+        "unreachable": summary.unreachable, "missing": summary.missing, "below_target": summary.below_target,
+    })
+}
+
+fn summary_text(summary: &Summary) -> String {
+    let mut text = format!("{} of {} fully redundant", summary.fully_redundant, counted(summary.objects, "object"));
+    if summary.fully_redundant == summary.objects {
+        return text + ": all shards were verified and the durability target is met";
+    }
+    for (count, what) in [
+        (summary.unreachable, "with shards on unreachable volumes"),
+        (summary.missing, "with missing shards awaiting repair"),
+        (summary.corrupt, "with corrupt shards"),
+        (summary.below_target, "with intact shards whose placement is below the durability target"),
+        (summary.unreadable, "currently unreadable"),
+    ] {
+        if count > 0 {
+            text.push_str(&format!("; {count} {what}"));
+        }
+    }
+    text
+}
+
+/// Succeeds only if all objects are fully redundant.
+fn conclude(summary: &Summary) -> Result<(), Failure> {
+    if summary.fully_redundant == summary.objects {
+        return Ok(());
+    }
+    let (damaged, unreadable) = (counted(summary.corrupt, "object"), summary.unreadable);
+    if summary.corrupt > 0 {
+        let text = format!("verification found corrupt shards in {damaged}; {unreadable} currently unreadable");
+        let hint = "reads skip corrupt shards, and repair rebuilds them automatically; follow its progress with \
+                    `pacsvault repair status`";
+        return Err(Failure::failed(ErrorCode::CorruptionDetected, text).hint(hint));
+    }
+    let lacking = counted(summary.objects - summary.fully_redundant, "object");
+    let text = match (summary.unreadable, summary.unreachable) {
+        (0, 0) if summary.missing == 0 => {
+            format!("verification found no corruption, but found {lacking} below the durability target")
+        }
+        (0, 0) => {
+            format!("verification found no corruption, but found {lacking} with missing shards awaiting repair")
+        }
+        (0, _) => {
+            format!(
+                "cannot verify all shards of {lacking}: some volumes are unreachable; no corruption was found in \
+                 the other shards"
+            )
+        }
+        (_, _) => {
+            format!("verification found too few available shards: {unreadable} of {lacking} currently unreadable")
+        }
+    };
+    let hint = if summary.unreachable > 0 {
+        "run `pacsvault status` to find the nodes and volumes that are down, and verify again after they recover"
+    } else {
+        "run `pacsvault repair status` to see the progress of repair and whether it is blocked"
+    };
+    Err(Failure::failed(ErrorCode::Degraded, text).hint(hint))
 }
 
 fn place_of(check: &ShardCheck, layout: &Layout) -> (String, String) {
@@ -214,11 +165,12 @@ fn survives_text(claims: &[Failures]) -> String {
     }
 }
 
-fn totals_table(total: &BTreeMap<(String, String), Counts>) -> String {
+fn totals_table(total: &BTreeMap<(String, String), ShardCounts>) -> String {
     let rows: Vec<Vec<String>> = total
         .iter()
         .map(|((site, node), counts)| {
-            let numbers = [counts.proven, counts.missing, counts.away, counts.damaged].map(|count| count.to_string());
+            let numbers =
+                [counts.verified, counts.missing, counts.unreachable, counts.corrupt].map(|count| count.to_string());
             [site.clone(), node.clone()].into_iter().chain(numbers).collect()
         })
         .collect();
@@ -226,7 +178,7 @@ fn totals_table(total: &BTreeMap<(String, String), Counts>) -> String {
 }
 
 fn verify_value(sealed: &CommittedVersion, checks: &[ShardCheck], claims: &[Failures], layout: &Layout) -> Value {
-    let mut sites: BTreeMap<String, Counts> = BTreeMap::new();
+    let mut sites: BTreeMap<String, ShardCounts> = BTreeMap::new();
     let mut faults = Vec::new();
     for check in checks {
         let (site, node) = place_of(check, layout);
@@ -247,7 +199,7 @@ fn verify_value(sealed: &CommittedVersion, checks: &[ShardCheck], claims: &[Fail
     let sites: Vec<Value> = sites
         .into_iter()
         .map(|(site, it)| {
-            json!({"site": site, "verified": it.proven, "missing": it.missing, "unreachable": it.away, "corrupt": it.damaged})
+            json!({"site": site, "verified": it.verified, "missing": it.missing, "unreachable": it.unreachable, "corrupt": it.corrupt})
         })
         .collect();
     json!({
@@ -257,29 +209,16 @@ fn verify_value(sealed: &CommittedVersion, checks: &[ShardCheck], claims: &[Fail
     })
 }
 
-/// What every stripe survives with the shards that were proven; empty when it cannot be read.
-fn claims(sealed: &CommittedVersion, checks: &[ShardCheck], layout: &Layout) -> Vec<Failures> {
-    let k = sealed.commit.code.data();
-    let proven = |stripe: u32| {
-        let of_stripe = checks.iter().filter(move |check| check.stripe.0 == stripe);
-        let proven = of_stripe.filter(|check| check.finding == ShardFinding::Proven);
-        proven.map(|check| Held { shard: check.shard, volume: check.volume }).collect::<Vec<Held>>()
-    };
-    let stripes: Vec<Vec<Held>> = sealed.commit.stripes.iter().zip(0..).map(|(_, stripe)| proven(stripe)).collect();
-    let mut claims: Vec<Failures> = stripes.iter().flat_map(|held| strongest(held, k, layout)).collect();
-    claims.sort_unstable_by(|a, b| b.cmp(a));
-    claims.dedup();
-    claims.retain(|claim| stripes.iter().all(|held| survives(held, k, &DurabilityTarget::one(*claim), layout).is_ok()));
-    claims
-}
-
 #[cfg(test)]
 mod tests {
-    use pacsvault_model::ids::{ShardIndex, StripeIndex, VolumeId};
+    use pacsvault_model::{
+        ids::{ShardIndex, StripeIndex, VolumeId},
+        layout::DurabilityTarget,
+    };
 
     use super::*;
 
-    fn tally(findings: &[ShardFinding], survives: &str) -> Tally {
+    fn tally(findings: &[ShardFinding], survives: &str) -> Summary {
         let check = |finding: &ShardFinding| ShardCheck {
             stripe: StripeIndex(0),
             shard: ShardIndex(0),
@@ -289,7 +228,7 @@ mod tests {
             finding: finding.clone(),
         };
         let checks: Vec<ShardCheck> = findings.iter().map(check).collect();
-        let mut tally = Tally::default();
+        let mut tally = Summary::default();
         let claims: Option<DurabilityTarget> = survives.parse().ok();
         let promised = "1 site".parse().expect("a contract");
         tally.add(&checks, claims.as_ref().map(DurabilityTarget::failures).unwrap_or_default(), &promised);
@@ -300,8 +239,8 @@ mod tests {
     fn only_what_was_proven_is_called_whole() {
         let away = || ShardFinding::Away("no answer".to_owned());
         let whole = tally(&[ShardFinding::Proven, ShardFinding::Proven], "1 site");
-        assert!(whole.conclude().is_ok());
-        assert!(whole.words().starts_with("1 of 1 object fully redundant: all shards were verified"));
+        assert!(conclude(&whole).is_ok());
+        assert!(summary_text(&whole).starts_with("1 of 1 object fully redundant: all shards were verified"));
         for (findings, survives, code, words) in [
             (vec![ShardFinding::Proven, away()], "no failure", ErrorCode::Degraded, "unreachable"),
             (vec![away(), away()], "", ErrorCode::Degraded, "currently unreadable"),
@@ -320,13 +259,14 @@ mod tests {
             ),
         ] {
             let tally = tally(&findings, survives);
-            let failure = tally.conclude().expect_err("not whole");
+            let failure = conclude(&tally).expect_err("not whole");
             assert_eq!(failure.code, code, "{findings:?}");
             assert!(failure.message.contains(words), "{}", failure.message);
             assert!(
-                tally.words().starts_with("0 of 1 object fully redundant; 1 with") && tally.words().contains(words),
+                summary_text(&tally).starts_with("0 of 1 object fully redundant; 1 with")
+                    && summary_text(&tally).contains(words),
                 "{}",
-                tally.words()
+                summary_text(&tally)
             );
         }
     }

@@ -7,6 +7,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use pacsvault_admin::{keyring, kubernetes};
 use pacsvault_keys::file::{KEYRING, ROOT_KEY};
 use pacsvault_model::ids::WallMillis;
 use pacsvault_ports::peer::ErrorCode;
@@ -19,7 +20,6 @@ use serde_json::{Value, json};
 
 use crate::{
     args::Pki,
-    commands::shared::keyring,
     context::Context,
     failure::Failure,
     output::{Listing, Row, counted, path_text, remark, time_text},
@@ -29,7 +29,7 @@ use crate::{
 pub fn run(context: &Context, command: Pki) -> Result<(), Failure> {
     match command {
         Pki::Init { dir } => {
-            keyring::refuse_others(&dir)?;
+            keyring::check_absent(&dir)?;
             let authority = Authority::create(&dir, wall_now())?;
             keyring::create(&dir, authority.cluster())?;
             let (cluster, folder) = (authority.cluster().to_string(), path_text(&dir));
@@ -102,13 +102,9 @@ pub fn run(context: &Context, command: Pki) -> Result<(), Failure> {
         }
         Pki::List { paths } => return list(context, &paths),
         Pki::Secrets { dir, nodes, namespace, eviction_webhook, backup, without_keys } => {
-            return secrets::run(
-                context,
-                &dir,
-                &nodes,
-                &namespace,
-                secrets::Wanted { eviction_webhook, backup, without_keys },
-            );
+            let nodes = nodes.into_iter().map(|entry| (entry.site, entry.nodes)).collect();
+            let options = kubernetes::Options { nodes, namespace, eviction_webhook, backup, without_keys };
+            return secrets::run(context, &dir, &options);
         }
         Pki::RotateCa { from, to } => {
             let authority = Authority::open(&from)?.follow(&to, wall_now())?;

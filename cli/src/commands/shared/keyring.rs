@@ -1,18 +1,9 @@
-//! Creates and loads the keyring and the root key, for the `key`, `pki` and `cluster` commands.
+//! Warnings and errors of the commands that manage keys and certificates.
 
-use std::{
-    fs,
-    io::{self, Read},
-    path::{Path, PathBuf},
-};
+use std::path::Path;
 
-use pacsvault_files::Taken;
-use pacsvault_keys::{
-    Guarded, Keyring, RootKey,
-    file::{KEYRING, ROOT_KEY},
-    shares,
-};
-use pacsvault_model::ids::ClusterId;
+use pacsvault_admin::error::Error;
+use pacsvault_keys::Guarded;
 use pacsvault_ports::peer::ErrorCode;
 
 use crate::{
@@ -20,25 +11,7 @@ use crate::{
     output::{path_text, remark},
 };
 
-/// Refuses a folder that has keys already: they may be all that opens what somebody has stored.
-pub fn refuse_others(dir: &Path) -> Result<(), Failure> {
-    let there = [KEYRING, ROOT_KEY].map(|name| dir.join(name)).into_iter().find(|path| path.exists());
-    there.map_or(Ok(()), |path| {
-        let text =
-            format!("cannot create encryption keys: {} already exists and is never overwritten", path_text(&path));
-        Err(Failure::failed(ErrorCode::FileError, text).hint("use a different directory for a new cluster"))
-    })
-}
-
-/// Makes the first keyring of a cluster, and its root key, beside `ca.pem`.
-pub fn create(dir: &Path, cluster: ClusterId) -> Result<(), Failure> {
-    let root = RootKey::draw();
-    root.save(&dir.join(ROOT_KEY))?;
-    let keyring = Keyring::first(cluster, &root);
-    Ok(Guarded { keyring, provider: None }.save(&dir.join(KEYRING), Taken::Keep)?)
-}
-
-/// Says what hangs on the keys, before there is anything to lose.
+/// Warns that the data depends on the keys, unless recovery shares have been exported.
 pub fn remind(keyring: Option<&Path>) {
     let known = keyring.and_then(|path| Some((path, Guarded::load(path).ok()?.keyring.exported)));
     let next = match known {
@@ -54,41 +27,49 @@ pub fn remind(keyring: Option<&Path>) {
     ));
 }
 
-/// The keyring at `path`.
-pub fn load(path: &Path) -> Result<Guarded, Failure> {
-    let hint =
-        "if the keyring is lost, recover it from the recovery shares or recovery.key with `pacsvault key import`";
-    Guarded::load(path).map_err(|error| Failure::from(error).hint(hint))
-}
-
-/// The root key beside the keyring at `path`.
-pub fn root_key(path: &Path) -> Result<RootKey, Failure> {
-    let hint = "run this command on the machine that has recovery.key, or recover that file from the recovery shares \
-                with `pacsvault key import`";
-    RootKey::load(&path.with_file_name(ROOT_KEY)).map_err(|error| Failure::from(error).hint(hint))
-}
-
-/// The root key of `cluster` in files with its shares; `-` is standard input.
-pub fn root_in(files: &[PathBuf], cluster: ClusterId) -> Result<RootKey, Failure> {
-    let mut texts = Vec::new();
-    for file in files {
-        let mut typed = String::new();
-        let read = if file.as_os_str() == "-" {
-            io::stdin().read_to_string(&mut typed)
-        } else {
-            fs::File::open(file).and_then(|mut file| file.read_to_string(&mut typed))
-        };
-        read.map_err(|error| Failure::file("read", file, &error))?;
-        texts.push(typed);
+impl From<Error> for Failure {
+    fn from(error: Error) -> Self {
+        let message = error.to_string();
+        match error {
+            Error::File { .. } => Self::failed(ErrorCode::FileError, message),
+            Error::Request(error) => error.into(),
+            Error::Security(error) => error.into(),
+            Error::Keys(error) => error.into(),
+            Error::LoadKeyring(error) => Self::from(error).hint(
+                "if the keyring is lost, recover it from the recovery shares or recovery.key with `pacsvault key import`",
+            ),
+            Error::LoadRootKey(error) => Self::from(error).hint(
+                "run this command on the machine that has recovery.key, or recover that file from the recovery shares \
+                 with `pacsvault key import`",
+            ),
+            Error::JoinShares(error) => Self::from(error)
+                .hint("provide distinct shares from the same export; each share states how many are required"),
+            Error::ExistingKeyring { path, source } => Self::from(source).hint(format!(
+                "if the key provider is permanently unavailable, move {} elsewhere and run this command again",
+                path_text(&path)
+            )),
+            Error::KeysExist(_) => {
+                Self::failed(ErrorCode::FileError, message).hint("use a different directory for a new cluster")
+            }
+            Error::RetireWithoutShares | Error::BundleWithoutShares => {
+                Self::usage(message).hint("run `pacsvault key export` first")
+            }
+            Error::GenerationInUse => Self::usage(message).hint(
+                "distribute the current keyring.toml to all nodes, gateways and clients, then run this command again",
+            ),
+            Error::ClusterMismatch(_) | Error::FileTooLarge(_) | Error::InvalidFileName(_) | Error::UnrelatedOutput(_) => {
+                Self::usage(message)
+            }
+            Error::NotABundle(_) => Self::usage(message).hint("specify the bundle first, followed by the recovery shares"),
+            Error::CorruptBundle(_) => {
+                Self::failed(ErrorCode::DecryptionFailed, message).hint("use another copy of the bundle")
+            }
+            Error::RestoreConflict(_) => Self::failed(ErrorCode::FileError, message).hint("restore into an empty directory"),
+            Error::KeyringForSecrets(error) => Self::from(*error).hint(
+                "restore keyring.toml, or add --without-keys; nodes without keys serve only clients that have their \
+                 own keyring",
+            ),
+            Error::NamespaceManifest(_) => Self::failed(ErrorCode::Internal, message),
+        }
     }
-    // The whole root key serves as well as its shares.
-    let root = match texts.as_slice() {
-        [text] if RootKey::parse(text).is_some() => RootKey::parse(text),
-        _ => None,
-    };
-    let joined = root.map_or_else(|| shares::join(cluster, texts.iter().map(String::as_str)), Ok);
-    joined.map_err(|error| {
-        Failure::from(error)
-            .hint("provide distinct shares from the same export; each share states how many are required")
-    })
 }

@@ -1,5 +1,6 @@
 //! The `study generate` command, which writes a synthetic study.
 
+use pacsvault_dev::synthetic::{self, Recipe};
 use pacsvault_ports::peer::ErrorCode;
 use serde_json::json;
 
@@ -8,7 +9,6 @@ use crate::{
     context::Context,
     failure::Failure,
     output::{counted, path_text, size_text},
-    synthetic::{self, Recipe},
 };
 
 /// A synthetic study.
@@ -24,9 +24,8 @@ pub fn run(context: &Context, args: Sample) -> Result<(), Failure> {
         bar.inc(written);
     });
     bar.finish_and_clear();
-    let paths = paths.map_err(|error| {
-        Failure::failed(ErrorCode::FileError, format!("cannot write the generated study: {error:#}"))
-    })?;
+    let paths = paths
+        .map_err(|error| Failure::failed(ErrorCode::FileError, format!("cannot write the generated study: {error}")))?;
     let study = synthetic::study_uid(recipe);
     let value = json!({"study": study, "files": paths.len(), "bytes": bytes, "dir": path_text(&args.dir)});
     context.out.either(&value, || {

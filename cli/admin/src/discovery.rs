@@ -1,4 +1,4 @@
-//! Determines whether a cluster already exists, for `cluster init --if-not-exists`.
+//! Determines whether a cluster already exists, so that initialization can be repeated safely.
 //!
 //! **Invariants.** No cluster is created while an endpoint is unreachable or still starting, because that node may
 //! belong to an existing cluster.
@@ -9,25 +9,33 @@ use futures::future::join_all;
 use pacsvault_client::{Client, status::ANSWER_WITHIN};
 use pacsvault_ports::peer::{Class, ErrorCode, NodeStatus, Peer, Reply, Request, RequestError, Target};
 
-use crate::{failure::Failure, output::remark};
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Pause between two looks.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
-
-/// What the nodes' answers mean.
+/// The conclusion from the status of all endpoints.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Found {
-    /// There is a cluster.
+    /// A cluster exists.
     Cluster,
-    /// The founder may be asked: there is none, or it began one and can tell better itself.
+    /// The first node may be initialized. Either no cluster exists, or that node started one and will report it.
     Nothing,
 }
 
-/// Asks all endpoints until their answers allow a verdict.
-/// # Errors
-/// `PV-TIMEOUT` with what was missing, after `within`.
-pub async fn wait(client: &Client, founder: &str, within: Duration) -> Result<Found, Failure> {
-    let (began, mut told) = (Instant::now(), String::new());
+/// Some endpoints did not report a usable status in time. The text describes them.
+#[derive(Debug, thiserror::Error)]
+#[error("cannot initialize the cluster because one may already exist: {0}")]
+pub struct Inconclusive(String);
+
+/// Polls all endpoints and the node at `founder` until their status is conclusive, for at most `within`.
+///
+/// `on_waiting` receives a description of the endpoints that are not ready, whenever that description changes.
+pub async fn wait(
+    client: &Client,
+    founder: &str,
+    within: Duration,
+    on_waiting: impl Fn(&str),
+) -> Result<Found, Inconclusive> {
+    let began = Instant::now();
+    let mut reported = String::new();
     let mut targets = client.seeds();
     if targets.iter().all(|target| target.address != founder) {
         targets.push(Target { address: founder.to_owned(), name: None });
@@ -46,19 +54,17 @@ pub async fn wait(client: &Client, founder: &str, within: Duration) -> Result<Fo
             Err(missing) => missing,
         };
         if began.elapsed() > within {
-            let text = format!("cannot initialize the cluster because one may already exist: {missing}");
-            return Err(Failure::failed(ErrorCode::Timeout, text)
-                .hint("start these nodes, or list only running nodes in --endpoints"));
+            return Err(Inconclusive(missing));
         }
-        if told != missing {
-            remark(format!("waiting for all endpoints: {missing}"));
-            told = missing;
+        if reported != missing {
+            on_waiting(&missing);
+            reported = missing;
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-/// The verdict, or what is missing for one.
+/// Returns the conclusion, or a description of the endpoints that prevent one.
 fn judge(founder: &str, answers: &[(&str, Result<NodeStatus, RequestError>)]) -> Result<Found, String> {
     let others = || answers.iter().filter(|(address, _)| *address != founder);
     let says = |answer: &Result<NodeStatus, RequestError>, is: fn(&NodeStatus) -> bool| answer.as_ref().is_ok_and(is);

@@ -1,16 +1,16 @@
-//! Synthetic studies: a CT series of a phantom and a large multi-frame, valid enough for any DICOM tool to open.
+//! Generates synthetic studies: a CT series of a phantom and a large multi-frame instance that DICOM tools can open.
 //!
-//! **Invariants.** No real patient's data. The same [`Recipe`] gives the same bytes. Pixels are noisy on purpose, so that they
-//! compress no better than those of a scanner.
+//! **Invariants.** The studies contain no patient data, and the same [`Recipe`] always produces the same bytes. The
+//! pixels contain noise, so that they compress no better than those of a modality.
 
 use std::{
-    fs,
+    fs, io,
     path::{Path, PathBuf},
 };
 
 use pacsvault_dicom::{Encoding, dataset::DataSet, part10::FileMeta, tags, transfer_syntax};
 
-/// What to make.
+/// The parameters of a synthetic study.
 #[derive(Debug, Clone, Copy)]
 pub struct Recipe {
     /// Distinguishes studies: part of every UID.
@@ -32,7 +32,7 @@ const MULTI_FRAME_IMAGE: &str = "1.2.840.10008.5.1.4.1.1.7.3";
 const IMPLEMENTATION: &str = "2.25.64248505238048378787838357962815079654";
 
 /// Writes the study into `dir` (made if needed) and returns the paths, in order. `progress` is called after each file.
-pub fn write_study(dir: &Path, recipe: Recipe, mut progress: impl FnMut(u64)) -> anyhow::Result<Vec<PathBuf>> {
+pub fn write_study(dir: &Path, recipe: Recipe, mut progress: impl FnMut(u64)) -> io::Result<Vec<PathBuf>> {
     fs::create_dir_all(dir)?;
     let mut paths = Vec::new();
     for number in 1..=recipe.slices {
@@ -64,12 +64,12 @@ fn instance_uid(recipe: Recipe, series: u32, number: u32) -> String {
 }
 
 /// Writes a file of DICOM Part 10: a preamble, the meta group, the data set.
-fn write(path: &Path, object: DataSet, class: &str, instance: &str) -> anyhow::Result<()> {
+fn write(path: &Path, object: DataSet, class: &str, instance: &str) -> io::Result<()> {
     let meta = FileMeta {
         implementation_class_uid: IMPLEMENTATION,
         ..FileMeta::new(class, instance, transfer_syntax::EXPLICIT_LITTLE)
     };
-    Ok(fs::write(path, [meta.encode(), object.write(Encoding::EXPLICIT_LITTLE)].concat())?)
+    fs::write(path, [meta.encode(), object.write(Encoding::EXPLICIT_LITTLE)].concat())
 }
 
 fn common(recipe: Recipe, series: u32, number: u32, class: &str, modality: &str) -> DataSet {

@@ -1,0 +1,102 @@
+//! The errors of the procedures that manage keys and certificates.
+
+use std::{
+    io,
+    path::{Path, PathBuf},
+};
+
+use pacsvault_ports::peer::RequestError;
+use pacsvault_view::text::path_text;
+
+/// The reason why a procedure that manages keys or certificates failed.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    /// An operation on a local file failed.
+    #[error("cannot {operation} {}: {source}", path_text(.path))]
+    File {
+        /// A verb, such as `read`.
+        operation: &'static str,
+        /// The file or directory.
+        path: PathBuf,
+        /// The cause.
+        source: io::Error,
+    },
+    /// A request to the cluster failed.
+    #[error(transparent)]
+    Request(#[from] RequestError),
+    /// A certificate or the certificate authority cannot be used.
+    #[error(transparent)]
+    Security(#[from] pacsvault_security::Error),
+    /// A key operation failed.
+    #[error(transparent)]
+    Keys(#[from] pacsvault_keys::Error),
+    /// The keyring cannot be loaded.
+    #[error(transparent)]
+    LoadKeyring(pacsvault_keys::Error),
+    /// The root key cannot be loaded.
+    #[error(transparent)]
+    LoadRootKey(pacsvault_keys::Error),
+    /// The recovery shares do not yield a root key.
+    #[error(transparent)]
+    JoinShares(pacsvault_keys::Error),
+    /// An import found a keyring that cannot be loaded.
+    #[error("{source}")]
+    ExistingKeyring {
+        /// The keyring.
+        path: PathBuf,
+        /// The cause.
+        source: pacsvault_keys::Error,
+    },
+    /// The directory of a new cluster already contains keys.
+    #[error("cannot create encryption keys: {} already exists and is never overwritten", path_text(.0))]
+    KeysExist(PathBuf),
+    /// Key generations cannot be retired until the root key can be recovered.
+    #[error(
+        "cannot retire key generations before recovery shares are exported: rebuilding a lost catalog requires the \
+         old generations"
+    )]
+    RetireWithoutShares,
+    /// Stored data still needs a key generation that would be retired.
+    #[error("cannot retire key generations: some data was still using an older generation")]
+    GenerationInUse,
+    /// Nothing could decrypt a key bundle.
+    #[error("cannot create a key bundle: no recovery shares have been exported to decrypt it")]
+    BundleWithoutShares,
+    /// The CA certificate next to this keyring belongs to a different cluster.
+    #[error("cannot create a key bundle: the ca.pem next to {} belongs to a different cluster", path_text(.0))]
+    ClusterMismatch(PathBuf),
+    /// This file is too large for a key bundle.
+    #[error("cannot add {} to the key bundle: the file is larger than 256 KiB", path_text(.0))]
+    FileTooLarge(PathBuf),
+    /// The name of this file cannot be used in a key bundle.
+    #[error(
+        "cannot add {} to the key bundle: its file name must be unique in the bundle and contain only letters, \
+         digits, '-', '_' and '.'",
+        path_text(.0)
+    )]
+    InvalidFileName(PathBuf),
+    /// Writing the key bundle would replace this unrelated file.
+    #[error("cannot overwrite {}: it is not a key bundle of this cluster", path_text(.0))]
+    UnrelatedOutput(PathBuf),
+    /// This file is not a key bundle.
+    #[error("cannot restore keys from {}: the file is corrupt or is not a key bundle", path_text(.0))]
+    NotABundle(PathBuf),
+    /// This key bundle cannot be decrypted.
+    #[error("cannot decrypt the key bundle {}: the file is corrupt", path_text(.0))]
+    CorruptBundle(PathBuf),
+    /// Restoring a key bundle would replace this file.
+    #[error("cannot restore {}: a different file with this name already exists", path_text(.0))]
+    RestoreConflict(PathBuf),
+    /// The keyring that the Kubernetes Secrets should contain cannot be read.
+    #[error(transparent)]
+    KeyringForSecrets(Box<Self>),
+    /// The namespace manifest that is compiled into the binary is invalid.
+    #[error("cannot parse the built-in namespace manifest: {0}")]
+    NamespaceManifest(serde_json::Error),
+}
+
+impl Error {
+    pub(crate) fn file(operation: &'static str, path: &Path, source: io::Error) -> Self {
+        Self::File { operation, path: path.to_owned(), source }
+    }
+}

@@ -1,0 +1,13 @@
+//! Administrative procedures that consist of several steps.
+//!
+//! The functions in this crate print nothing. They return results as values and report progress through callbacks,
+//! and the `pacsvault` command formats both.
+
+pub mod discovery;
+pub mod error;
+pub mod key_bundle;
+pub mod keyring;
+pub mod kubernetes;
+pub mod redundancy;
+pub mod restore;
+pub mod scrub;
