@@ -2,6 +2,7 @@
 
 use std::{path::Path, sync::Once};
 
+use pacsvault_cli_args::{self as args, Global};
 use pacsvault_client::{Client, Config, Settings};
 use pacsvault_dev::selection;
 use pacsvault_ports::{
@@ -13,7 +14,6 @@ use pacsvault_security::expiry;
 use serde_json::json;
 
 use crate::{
-    args::{self, Global},
     failure::Failure,
     output::{self, Out, path_text, remark},
     token_cache,

@@ -5,7 +5,6 @@
 //! code is 0 for success, 1 for failure, 2 for invalid usage and 3 for an unknown outcome. Every command that connects
 //! to a cluster warns if its certificate expires soon.
 
-mod args;
 mod commands;
 mod context;
 mod failure;
@@ -16,11 +15,11 @@ mod token_cache;
 use std::{ffi::OsString, process::ExitCode};
 
 use clap::error::ContextKind;
+use pacsvault_cli_args::{Cli, Command, Common, Data, Protection, Tools, backup::Backup, help, media::Media};
 use pacsvault_ports::peer::ErrorCode;
 use pacsvault_runtime::allocator::{Allocator, keep_freed_memory};
 
 use crate::{
-    args::{Cli, Command, Common, Data, Protection, Tools, backup::Backup, media::Media},
     context::Context,
     failure::Failure,
     output::{Out, remark},
@@ -32,7 +31,7 @@ static ALLOCATOR: Allocator = Allocator;
 fn main() -> ExitCode {
     keep_freed_memory();
     let arguments: Vec<OsString> = std::env::args_os().collect();
-    let Cli { mut global, command } = match args::help::parse(&arguments) {
+    let Cli { mut global, command } = match help::parse(&arguments) {
         Ok(cli) => cli,
         Err(error) => return report_usage_error(&error, &arguments),
     };

@@ -1,5 +1,6 @@
 //! The `access` commands, which grant and revoke roles.
 
+use pacsvault_cli_args::access::{Access, Roles};
 use pacsvault_model::{
     policy::{ALL, key_pair::S3, kind_of},
     wire::v1,
@@ -11,7 +12,6 @@ use super::{
     policy::{replace, whole},
 };
 use crate::{
-    args::access::{Access, Roles},
     context::Context,
     failure::Failure,
     output::{done, show},

@@ -5,6 +5,7 @@
 use std::{fs::File, io::Read, path::Path};
 
 use pacsvault_authz::policy::covers_bucket;
+use pacsvault_cli_args::access_key::{AccessKey, BucketRoles, Create};
 use pacsvault_client::Client;
 use pacsvault_model::{
     catalog::command::Govern,
@@ -18,7 +19,6 @@ use serde_json::json;
 
 use super::{policy::whole, shared::destructive::destroy};
 use crate::{
-    args::access_key::{AccessKey, BucketRoles, Create},
     context::Context,
     failure::{Exit, Failure},
     output::{Out, done, path_text, remark, show},

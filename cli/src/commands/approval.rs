@@ -1,5 +1,6 @@
 //! The `approval` commands, which review operations that require two-person approval.
 
+use pacsvault_cli_args::access::Approval;
 use pacsvault_model::{
     catalog::{Command, access::differences, approval, command::Govern},
     ids::Digest,
@@ -10,7 +11,6 @@ use serde_json::json;
 
 use super::shared::erasure::prove_erased;
 use crate::{
-    args::access::Approval,
     context::Context,
     failure::Failure,
     output::{done, show, time_text},

@@ -11,6 +11,7 @@ use std::{
 };
 
 use pacsvault_authz::{GrantScope, Permission, policy::grants_allow};
+use pacsvault_cli_args::audit::{Audit, Forward, Show};
 use pacsvault_client::{
     Client,
     audit::{Verifier, parse_record, verification_error},
@@ -28,7 +29,6 @@ use pacsvault_syslog::{self as syslog, Event, Forwarder};
 use serde_json::{Value, json};
 
 use crate::{
-    args::audit::{Audit, Forward, Show},
     context::Context,
     failure::Failure,
     output::{counted, path_text, remark, show, time_text},

@@ -3,6 +3,7 @@
 use std::{fs, io::ErrorKind, time::Duration};
 
 use axum::{Router, extract::RawQuery, routing::get};
+use pacsvault_cli_args::access::Auth;
 use pacsvault_client::{Client, Config};
 use pacsvault_model::wire::v1;
 use pacsvault_ports::peer::ErrorCode;
@@ -12,7 +13,6 @@ use tokio::{net::TcpListener, sync::mpsc, time::timeout};
 
 use super::access::show_grants;
 use crate::{
-    args::access::Auth,
     context::Context,
     failure::Failure,
     output::{done, remark},

@@ -1,12 +1,12 @@
 //! The `bucket` commands.
 
+use pacsvault_cli_args::Bucket;
 use pacsvault_client::listing::list_all;
 use pacsvault_ports::peer::Scope;
 use pacsvault_view::buckets as told;
 use serde_json::json;
 
 use crate::{
-    args::Bucket,
     context::Context,
     failure::Failure,
     output::{show, size_text},

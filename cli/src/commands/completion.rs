@@ -4,9 +4,10 @@ use std::io::Write;
 
 use clap::CommandFactory;
 use clap_complete::Shell;
+use pacsvault_cli_args::Cli;
 use pacsvault_ports::peer::ErrorCode;
 
-use crate::{args::Cli, failure::Failure};
+use crate::failure::Failure;
 
 /// A completion script.
 pub fn run(shell: Shell) -> Result<(), Failure> {

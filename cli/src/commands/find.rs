@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use pacsvault_cli_args::{self as args, Rows};
 use pacsvault_client::Client;
 use pacsvault_dicom::{Vr, keyword, searched, searched_by_name};
 use pacsvault_model::{catalog::command::Attribute, limits::LIST_ROWS_MAX};
@@ -9,7 +10,6 @@ use pacsvault_ports::peer::{Find, FindLevel, Freshness};
 use serde_json::{Map, Value, json};
 
 use crate::{
-    args::{self, Rows},
     context::Context,
     failure::Failure,
     output::{Listing, Row, counted, remark},

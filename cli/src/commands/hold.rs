@@ -1,5 +1,6 @@
 //! The `hold` commands, which manage legal holds.
 
+use pacsvault_cli_args::retention::Hold;
 use pacsvault_model::{
     catalog::{Command, command::Govern},
     wire::v1,
@@ -8,7 +9,6 @@ use serde_json::{Value, json};
 
 use super::shared::{destructive::destroy, retention_status::reached};
 use crate::{
-    args::retention::Hold,
     context::Context,
     failure::Failure,
     output::{done, dry_run, show, time_text},

@@ -1,5 +1,6 @@
 //! The `ls` command, which lists studies, buckets and their objects.
 
+use pacsvault_cli_args::Ls;
 use pacsvault_client::{
     Client,
     listing::{list_all, older_contents},
@@ -14,7 +15,6 @@ use serde_json::{Value, json};
 
 use super::shared::version::{MARKER, survives_text};
 use crate::{
-    args::Ls,
     context::Context,
     failure::Failure,
     output::{Listing, Row, remark, size_text},

@@ -2,10 +2,10 @@
 
 use std::path::Path;
 
+use pacsvault_cli_args::man;
 use serde_json::json;
 
 use crate::{
-    args::man,
     context::Context,
     failure::Failure,
     output::{counted, path_text},

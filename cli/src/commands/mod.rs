@@ -39,13 +39,10 @@ mod tier;
 mod trash;
 mod volume;
 
+use pacsvault_cli_args::{Bench, Command, Common, Data, Operations, Protection, Security, Tools, help};
 use pacsvault_runtime::outlive_file_limits;
 
-use crate::{
-    args::{Bench, Command, Common, Data, Operations, Protection, Security, Tools, help},
-    context::Context,
-    failure::Failure,
-};
+use crate::{context::Context, failure::Failure};
 
 pub async fn run(context: &Context, command: Command) -> Result<(), Failure> {
     outlive_file_limits();

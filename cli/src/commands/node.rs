@@ -2,17 +2,12 @@
 
 use std::time::Duration;
 
+use pacsvault_cli_args::{Node, Target, Undrain};
 use pacsvault_client::Client;
 use serde_json::json;
 
 use super::shared::drain;
-use crate::{
-    args::{Node, Target, Undrain},
-    context::Context,
-    failure::Failure,
-    output::remark,
-    resolve,
-};
+use crate::{context::Context, failure::Failure, output::remark, resolve};
 
 pub async fn run(context: &Context, command: Node) -> Result<(), Failure> {
     match command {

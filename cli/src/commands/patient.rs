@@ -1,5 +1,6 @@
 //! The `patient` commands.
 
+use pacsvault_cli_args::Patient;
 use pacsvault_model::{
     catalog::command::Govern,
     ids::{Extent, Uid},
@@ -18,7 +19,6 @@ use super::{
     study::correct,
 };
 use crate::{
-    args::Patient,
     context::Context,
     failure::Failure,
     output::{dry_run, show},

@@ -4,6 +4,7 @@
 
 use std::{collections::BTreeMap, fs};
 
+use pacsvault_cli_args::access as args;
 use pacsvault_client::Client;
 use pacsvault_model::{
     catalog::{access::differences, command::Govern},
@@ -15,7 +16,6 @@ use serde_json::json;
 
 use super::shared::{destructive::destroy, retention_status::about};
 use crate::{
-    args::access as args,
     context::Context,
     failure::Failure,
     output::{done, dry_run, path_text, remark, show, time_text},

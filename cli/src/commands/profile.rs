@@ -1,5 +1,6 @@
 //! The `profile` commands and `study set-profile`.
 
+use pacsvault_cli_args::Profile;
 use pacsvault_model::{
     ids::{ProfileName, Uid},
     layout::{Layout, Profile as Kept},
@@ -7,7 +8,7 @@ use pacsvault_model::{
 use pacsvault_view::json;
 use serde_json::json;
 
-use crate::{args::Profile, context::Context, failure::Failure, output::table};
+use crate::{context::Context, failure::Failure, output::table};
 
 /// Lists the profiles, or defines one.
 pub async fn run(context: &Context, command: Profile) -> Result<(), Failure> {

@@ -5,6 +5,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use pacsvault_cli_args::Receipt;
 use pacsvault_client::receipt as proof;
 use pacsvault_files::Taken;
 use pacsvault_model::{ids::VersionNumber, receipt::Receipt as Promise};
@@ -14,7 +15,6 @@ use pacsvault_view::json;
 use serde_json::json;
 
 use crate::{
-    args::Receipt,
     context::Context,
     failure::Failure,
     output::{counted, failures, path_text, remark, size_text, time_text},

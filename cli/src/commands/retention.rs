@@ -1,5 +1,6 @@
 //! The `retention` commands, which manage retention rules and delete expired studies.
 
+use pacsvault_cli_args::retention::Retention;
 use pacsvault_client::Client;
 use pacsvault_model::{catalog::approval, wire::v1};
 use serde_json::json;
@@ -12,7 +13,6 @@ use super::{
     },
 };
 use crate::{
-    args::retention::Retention,
     context::Context,
     failure::Failure,
     output::{done, dry_run, show},

@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use pacsvault_admin::scrub::{ManualScrub, ScrubTarget, VolumeResult, WaitError};
+use pacsvault_cli_args::{Scrub, ScrubCommand};
 use pacsvault_model::{
     ids::NodeId,
     layout::{Layout, NodeState},
@@ -20,7 +21,6 @@ use serde_json::{Value, json};
 
 use super::shared::health::AGES;
 use crate::{
-    args::{Scrub, ScrubCommand},
     context::Context,
     failure::Failure,
     output::{counted, table},
@@ -164,7 +164,11 @@ fn age_row(node: &str, volume: &VolumeStatus, now_millis: u64) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
-    use pacsvault_model::{health::report::ScrubAge, ids::WallMillis, layout::VolumeState};
+    use pacsvault_model::{
+        health::report::ScrubAge,
+        ids::{VolumeId, WallMillis},
+        layout::VolumeState,
+    };
 
     use super::*;
     use crate::resolve::cluster::tests::layout;

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use pacsvault_cli_args::share::{Create, Share};
 use pacsvault_client::Client;
 use pacsvault_model::{
     catalog::{
@@ -15,7 +16,6 @@ use pacsvault_ports::peer::{ErrorCode, Scope};
 use serde_json::{Value, json};
 
 use crate::{
-    args::share::{Create, Share},
     context::Context,
     failure::Failure,
     output::{Out, remark, show, time_text},

@@ -2,6 +2,7 @@
 
 use std::io::IsTerminal;
 
+use pacsvault_cli_args::Status;
 use pacsvault_client::{
     Client,
     status::{ANSWER_WITHIN, ClusterView, Look, NodeView},
@@ -20,7 +21,6 @@ use pacsvault_view::{
 
 use super::shared::health;
 use crate::{
-    args::Status,
     context::Context,
     failure::{Exit, Failure},
     output::{counted, size_text, table},

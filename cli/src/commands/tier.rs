@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use pacsvault_cli_args::tier::Tier;
 use pacsvault_client::Client;
 use pacsvault_model::{
     catalog::{
@@ -20,7 +21,6 @@ use super::{
     shared::retention_status::{about, standings},
 };
 use crate::{
-    args::tier::Tier,
     context::Context,
     failure::Failure,
     output::{Out, done, dry_run, remark, show, size_text, span_text, time_text},

@@ -1,5 +1,6 @@
 //! The `trash` commands, which list, restore and purge deleted data.
 
+use pacsvault_cli_args::retention::{Reach, Trash};
 use pacsvault_client::Client;
 use pacsvault_model::{
     catalog::{Command, command::Govern, trash::VERSIONS_AT_ONCE},
@@ -16,7 +17,6 @@ use super::{
     },
 };
 use crate::{
-    args::retention::{Reach, Trash},
     context::Context,
     failure::Failure,
     output::{counted, done, dry_run, show, size_text, span_text, time_text},

@@ -2,17 +2,13 @@
 
 use std::time::Duration;
 
+use pacsvault_cli_args::{Target, Undrain, Volume};
 use pacsvault_client::{Client, status::ClusterView};
 use pacsvault_model::{ids::VolumeId, layout::VolumeState};
 use pacsvault_ports::peer::{ErrorCode, Freshness};
 
 use super::shared::drain;
-use crate::{
-    args::{Target, Undrain, Volume},
-    context::Context,
-    failure::Failure,
-    output::done,
-};
+use crate::{context::Context, failure::Failure, output::done};
 
 /// How long a volume that returns is waited for. Its node looks every five seconds, and the leader wants it steady for some more.
 const RETURN_WITHIN: Duration = Duration::from_secs(60);

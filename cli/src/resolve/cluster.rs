@@ -2,6 +2,7 @@
 //!
 //! **Invariants.** A name resolves to exactly one item. Otherwise it is rejected with the available choices.
 
+use pacsvault_cli_args::Target;
 use pacsvault_model::{
     catalog::command::DrainTarget,
     ids::{NodeId, SiteName},
@@ -9,7 +10,7 @@ use pacsvault_model::{
 };
 use pacsvault_view::text::volume_name;
 
-use crate::{args::Target, failure::Failure};
+use crate::failure::Failure;
 
 /// Shortest beginning of a volume's id that is taken for it.
 const PREFIX_DIGITS_MIN: usize = 4;

@@ -1,6 +1,6 @@
 //! Lifecycle rules: the operations that configure them, and the evaluation of when a version or an upload expires.
 //!
-//! [`super::lifecycle_worker`] applies the rules.
+//! [`crate::lifecycle_worker`] applies the rules.
 //!
 //! SPEC: Amazon S3 User Guide, "Lifecycle configuration elements".
 

@@ -40,10 +40,7 @@ use super::{
     retrieve::RetrieveService,
     store::StoreService,
 };
-use crate::{
-    config::Peer,
-    gateway::Gateway,
-};
+use crate::{config::Peer, gateway::Gateway};
 
 /// Requests of one association that are answered at once, when the peer agreed on more than one.
 pub(crate) const WINDOW_MAX: u16 = 16;

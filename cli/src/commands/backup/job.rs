@@ -10,13 +10,13 @@ use std::{
 };
 
 use pacsvault_backup::{Problem, Watch, job::Job};
+use pacsvault_cli_args::backup::Reporting;
 use pacsvault_client::Client;
 use pacsvault_model::ids::Tenant;
 use pacsvault_ports::peer::ErrorCode;
 use serde_json::json;
 
 use crate::{
-    args::backup::Reporting,
     context::Context,
     failure::Failure,
     output::{Out, counted, remark, size_text},

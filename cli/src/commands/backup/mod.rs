@@ -9,14 +9,10 @@ mod status;
 mod test;
 
 use pacsvault_backup::Repository;
+use pacsvault_cli_args::backup::{Backup, Repo};
 use serde_json::json;
 
-use crate::{
-    args::backup::{Backup, Repo},
-    context::Context,
-    failure::Failure,
-    output::Out,
-};
+use crate::{context::Context, failure::Failure, output::Out};
 
 /// Runs one of them.
 pub async fn run(context: &Context, command: Backup) -> Result<(), Failure> {
@@ -34,8 +30,8 @@ pub async fn run(context: &Context, command: Backup) -> Result<(), Failure> {
 }
 
 fn init(out: Out, repo: &Repo) -> Result<(), Failure> {
-    let location = repo.location()?;
-    Repository::init(&location, &repo.password()?)?;
+    let location = repository::location(repo)?;
+    Repository::init(&location, &repository::password(repo)?)?;
     out.either(&json!({"repository": location.to_string()}), || {
         format!(
             "Created a backup repository at {location}.\nKeep a copy of the password off site. The backup cannot be \

@@ -9,13 +9,13 @@ use pacsvault_backup::{
     facts::{self, Folder, Snapshot},
     recover::{Copier, State, Sums, Whole},
 };
+use pacsvault_cli_args::backup::Recover;
 use pacsvault_client::{Client, audit::parse_record};
 use pacsvault_model::{ids::Extent, wire::v1};
 use pacsvault_ports::peer::ErrorCode;
 use serde_json::{Value, json};
 
 use crate::{
-    args::backup::Recover,
     context::Context,
     failure::Failure,
     output::{Out, counted, dry_run, path_text, remark, size_text, time_text},
@@ -115,7 +115,7 @@ fn open(args: &Recover) -> Result<(Arc<dyn Snapshot>, String), Failure> {
         }
         return Ok((Arc::new(Folder(dir.clone())), path_text(dir)));
     }
-    let snapshot = args.repo.open()?.snapshot(args.snapshot.as_deref())?;
+    let snapshot = super::repository::open(&args.repo)?.snapshot(args.snapshot.as_deref())?;
     let name = format!("snapshot {}", snapshot.entry().short_id());
     if snapshot.entry().about.as_ref().is_some_and(|about| !about.complete)
         && args.selection().is_empty()

@@ -6,6 +6,7 @@ use pacsvault_backup::{
     job::Job,
     run::{Options, Saved},
 };
+use pacsvault_cli_args::backup::{MAIN, Run};
 use pacsvault_model::{catalog::reports::Kind, ids::Span};
 use pacsvault_ports::peer::ErrorCode;
 use serde_json::json;
@@ -13,7 +14,6 @@ use tokio::runtime::Handle;
 
 use super::job::{finish, interrupted, only, watched};
 use crate::{
-    args::backup::{MAIN, Run},
     context::Context,
     failure::{Exit, Failure},
     output::{Out, counted, remark, size_text},
@@ -37,8 +37,9 @@ pub async fn run(context: &Context, args: Run) -> Result<(), Failure> {
         std::process::exit(Exit::Failed as i32);
     });
     let (reader, runtime, repo) = (client.clone(), Handle::current(), args.repo);
-    let saved =
-        watched(context.out, &job.watch, move |watch| Ok(repo.open()?.run(&reader, &runtime, &options, watch)?));
+    let saved = watched(context.out, &job.watch, move |watch| {
+        Ok(super::repository::open(&repo)?.run(&reader, &runtime, &options, watch)?)
+    });
     let outcome = saved.await.and_then(|saved| tell(context.out, &saved, &job));
     let ended = finish(&job, Some(&client), &args.reporting, outcome).await;
     stopper.abort();

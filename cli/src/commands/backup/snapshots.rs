@@ -14,6 +14,7 @@ use pacsvault_backup::{
     retention::{self, Rules, State, Verdict},
     verify::Share,
 };
+use pacsvault_cli_args::backup::{Forget, Repo, Restore, Verify};
 use pacsvault_model::{
     catalog::reports::Kind,
     ids::{Date, Span, Tenant, Uid},
@@ -24,7 +25,6 @@ use serde_json::{Value, json};
 
 use super::job::{finish, only, undamaged, watched};
 use crate::{
-    args::backup::{Forget, Repo, Restore, Verify},
     context::Context,
     failure::Failure,
     output::{Out, counted, dry_run, path_text, remark, show, size_text},
@@ -45,7 +45,7 @@ fn row(entry: &Entry, state: State) -> Value {
 }
 
 pub fn list(out: Out, repo: &Repo) -> Result<(), Failure> {
-    let entries = repo.open()?.snapshots()?;
+    let entries = super::repository::open(repo)?.snapshots()?;
     let states = retention::states(&entries, wall_now());
     show(out, &COLUMNS, entries.iter().zip(states).map(|(entry, state)| row(entry, state)));
     Ok(())
@@ -55,9 +55,10 @@ pub async fn verify(context: &Context, args: Verify) -> Result<(), Failure> {
     let client = if args.offline { None } else { Some(context.connect()?) };
     let (job, data) = (Job::begin(Kind::Verify), args.read_data.then_some(Share::ALL).or(args.read_data_subset));
     let (repo, id, watch) = (args.repo, args.snapshot, &job.watch);
-    let verified =
-        watched(context.out, watch, move |watch| Ok(repo.open()?.verify(id.as_deref(), data, watch)?.entry().clone()))
-            .await;
+    let verified = watched(context.out, watch, move |watch| {
+        Ok(super::repository::open(&repo)?.verify(id.as_deref(), data, watch)?.entry().clone())
+    })
+    .await;
     let outcome = verified.and_then(|entry| {
         undamaged(watch, ErrorCode::BackupCorrupt, "the repository is corrupt")?;
         let (objects, bytes) = (watch.objects.load(Relaxed), watch.size_bytes.load(Relaxed));
@@ -76,7 +77,7 @@ pub async fn verify(context: &Context, args: Verify) -> Result<(), Failure> {
 pub async fn restore(context: &Context, args: Restore) -> Result<(), Failure> {
     let (only, watch, to) = (only(context)?, Arc::<Watch>::default(), path_text(&args.to));
     let restored = watched(context.out, &watch, move |watch| {
-        let repository = args.repo.open()?;
+        let repository = super::repository::open(&args.repo)?;
         let entries = repository.snapshots()?;
         let entry = match args.snapshot.as_deref().filter(|id| *id != "latest") {
             Some(id) => named(&entries, id)?,
@@ -143,7 +144,7 @@ pub fn forget(out: Out, args: &Forget) -> Result<(), Failure> {
         monthly: span(args.keep_within_monthly),
         yearly: span(args.keep_within_yearly),
     };
-    let repository = args.repo.open()?;
+    let repository = super::repository::open(&args.repo)?;
     let entries = repository.proven_snapshots()?;
     let mut verdicts = retention::plan(&entries, &rules, wall_now());
     let chosen = args.snapshot.iter().map(|id| named(&entries, id)).collect::<Result<Vec<_>, _>>()?;

@@ -1,12 +1,12 @@
 //! The `backup status` and `backup retire` commands.
 
+use pacsvault_cli_args::backup::Reports;
 use pacsvault_model::{catalog::reports::Kind, wire::v1};
 use pacsvault_ports::peer::ErrorCode;
 use pacsvault_runtime::wall_now;
 use pacsvault_view::way_back;
 
 use crate::{
-    args::backup::Reports,
     context::Context,
     failure::Failure,
     output::{done, show},

@@ -13,6 +13,7 @@ use pacsvault_backup::{
     job::Job,
     restore_test::{Error, Reader, Scratch, Source, StudyResult, Tester, record_medium_failure},
 };
+use pacsvault_cli_args::backup::{Drill, Repo, Reporting};
 use pacsvault_client::Client;
 use pacsvault_media::Medium;
 use pacsvault_model::catalog::reports::Kind;
@@ -22,7 +23,6 @@ use tokio::runtime::Handle;
 
 use super::job::{finish, interrupted, undamaged, watched};
 use crate::{
-    args::backup::{Drill, Repo, Reporting},
     context::Context,
     failure::Failure,
     output::{Out, counted, path_text, size_text},
@@ -50,7 +50,7 @@ struct Run {
 /// Tries all that is named, and tells the cluster of each.
 pub async fn run(context: &Context, args: Drill) -> Result<(), Failure> {
     let mut targets = Vec::new();
-    if args.repo.named()?.is_some() {
+    if super::repository::optional_location(&args.repo)?.is_some() {
         let target = (args.reporting.name.clone(), Target::Repository(args.repo, args.snapshot));
         targets.push((args.reporting.clone(), vec![target]));
     }
@@ -101,7 +101,9 @@ impl Run {
         let own_name = name.clone();
         let tried = watched(out, &one.watch, move |watch| {
             let source = match target {
-                Target::Repository(repo, id) => Source::snapshot(&repo.open()?, id.as_deref(), watch)?,
+                Target::Repository(repo, id) => {
+                    Source::snapshot(&super::repository::open(&repo)?, id.as_deref(), watch)?
+                }
                 Target::Medium(dir) => Source::medium(dir)?,
             };
             Ok(tester.run(&source, reader, watch, |result| print_study(out, &own_name, &result))?.to_string())

@@ -3,13 +3,13 @@
 pub mod probe;
 
 use pacsvault_bench::load::{self, Error, Load, Measurement};
+use pacsvault_cli_args::{self as args, Benchmark};
 use pacsvault_client::{Client, Mode};
 use pacsvault_model::ids::Uid;
 use pacsvault_ports::peer::ErrorCode;
 use serde_json::{Value, json};
 
 use crate::{
-    args::{self, Benchmark},
     context::Context,
     failure::Failure,
     output::{remark, size_text},

@@ -3,10 +3,11 @@
 use std::time::Duration;
 
 use pacsvault_bench::probe::{self, Report};
+use pacsvault_cli_args::Probe;
 use pacsvault_ports::peer::ErrorCode;
 use serde_json::json;
 
-use crate::{args::Probe, context::Context, failure::Failure, output::remark};
+use crate::{context::Context, failure::Failure, output::remark};
 
 /// Runs until told to stop.
 pub async fn run(context: &Context, args: Probe) -> Result<(), Failure> {

@@ -1,9 +1,10 @@
 //! The `cluster eviction-webhook` command, which checks that a node can be stopped before Kubernetes evicts its pod.
 
+use pacsvault_cli_args::EvictionWebhook;
 use pacsvault_ports::peer::ErrorCode;
 use pacsvault_webhook::{Error, Event, Options, Webhook};
 
-use crate::{args::EvictionWebhook, context::Context, failure::Failure, output::remark};
+use crate::{context::Context, failure::Failure, output::remark};
 
 pub async fn run(context: &Context, args: EvictionWebhook) -> Result<(), Failure> {
     let client = context.connect()?;

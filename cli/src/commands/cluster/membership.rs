@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use pacsvault_admin::discovery::{self, Found, Inconclusive};
+use pacsvault_cli_args::Membership;
 use pacsvault_client::{Client, config::check_endpoint};
 use pacsvault_model::layout::{
     Profile,
@@ -14,7 +15,6 @@ use serde_json::json;
 
 use super::plan;
 use crate::{
-    args::Membership,
     commands::shared::keyring,
     context::Context,
     failure::Failure,

@@ -5,7 +5,9 @@ mod membership;
 mod plan;
 mod what_if;
 
-use crate::{args::Cluster, context::Context, failure::Failure};
+use pacsvault_cli_args::Cluster;
+
+use crate::{context::Context, failure::Failure};
 
 pub async fn run(context: &Context, command: Cluster) -> Result<(), Failure> {
     match command {

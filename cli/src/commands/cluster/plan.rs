@@ -1,5 +1,6 @@
 //! The `cluster plan` command, which shows the failures that each profile survives.
 
+use pacsvault_cli_args as args;
 use pacsvault_model::{
     ids::SiteName,
     layout::{
@@ -10,7 +11,7 @@ use pacsvault_model::{
 use pacsvault_ports::peer::ErrorCode;
 use serde_json::{Value, json};
 
-use crate::{args, context::Context, failure::Failure, output::failures};
+use crate::{context::Context, failure::Failure, output::failures};
 
 /// Judges profiles on the topology that was named, or on the live one.
 pub async fn run(context: &Context, args: args::Plan) -> Result<(), Failure> {

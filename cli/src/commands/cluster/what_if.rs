@@ -2,6 +2,7 @@
 //!
 //! **Invariants.** Success only when every stored byte could still be read.
 
+use pacsvault_cli_args as args;
 use pacsvault_model::{
     health::{
         Loss, Tier,
@@ -16,7 +17,6 @@ use pacsvault_view::{
 };
 
 use crate::{
-    args,
     commands::shared::{
         health::{data_amount, stripes, tiers_words},
         retry,

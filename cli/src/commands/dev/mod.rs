@@ -4,6 +4,7 @@ mod summary;
 
 use std::path::{Path, PathBuf};
 
+use pacsvault_cli_args::dev::{Dev, DevCommand};
 use pacsvault_client::Settings;
 use pacsvault_dev::{
     Error, GATEWAY, NODES, PortOrigin, TerminationSignals,
@@ -17,7 +18,6 @@ use pacsvault_ports::peer::ErrorCode;
 use serde_json::json;
 
 use crate::{
-    args::dev::{Dev, DevCommand},
     context::Context,
     failure::Failure,
     output::{path_text, remark, span_text},

@@ -3,10 +3,10 @@
 use std::path::{Path, PathBuf};
 
 use pacsvault_admin::key_bundle::{self, CA_KEY, Omission, Options, Restored};
+use pacsvault_cli_args::KeyBackup;
 use serde_json::json;
 
 use crate::{
-    args::KeyBackup,
     context::Context,
     failure::Failure,
     output::{path_text, remark},

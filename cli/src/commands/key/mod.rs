@@ -11,6 +11,7 @@ use std::{
 };
 
 use pacsvault_admin::keyring::{self, Retirement, load, load_root_key};
+use pacsvault_cli_args::{Key, Provider as Guard};
 use pacsvault_files::Taken;
 use pacsvault_keys::{Guarded, Provider, shares};
 use pacsvault_model::ids::WallMillis;
@@ -19,7 +20,6 @@ use pacsvault_runtime::wall_now;
 use serde_json::json;
 
 use crate::{
-    args::{Key, Provider as Guard},
     context::Context,
     failure::Failure,
     output::{counted, is_incomplete, path_text, remark, table, time_text},

@@ -1,6 +1,7 @@
 //! The `media export` command, which writes studies to offline media.
 
 use indicatif::ProgressBar;
+use pacsvault_cli_args::media::Export;
 use pacsvault_media::{
     Medium,
     export::{self, Error, Observer, Options, SkipReason},
@@ -12,7 +13,6 @@ use serde_json::json;
 
 use super::report::{failure, print_verified, verification_progress};
 use crate::{
-    args::media::Export,
     context::Context,
     failure::{Exit, Failure},
     output::{path_text, remark},

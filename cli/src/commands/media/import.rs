@@ -2,13 +2,13 @@
 
 use std::path::Path;
 
+use pacsvault_cli_args::media::Import;
 use pacsvault_media::import::{self, Comparison, Error, Options, Plan, Summary};
 use pacsvault_ports::peer::ErrorCode;
 use serde_json::json;
 
 use super::report::{failure, trusted, unregistered, verification_progress};
 use crate::{
-    args::media::Import,
     context::Context,
     failure::Failure,
     output::{Out, counted, dry_run, remark, show, size_text},

@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeSet, time::Instant};
 
+use pacsvault_cli_args::media::Verify;
 use pacsvault_client::Client;
 use pacsvault_media::{Error, Medium, register};
 use pacsvault_model::{
@@ -15,7 +16,6 @@ use serde_json::json;
 
 use super::report::{failure, print_verified, trusted, unregistered, verification_progress};
 use crate::{
-    args::media::Verify,
     commands::audit::history,
     context::Context,
     failure::Failure,

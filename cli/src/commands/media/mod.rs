@@ -8,7 +8,9 @@ mod import;
 mod inventory;
 mod report;
 
-use crate::{args::media::Media, context::Context, failure::Failure};
+use pacsvault_cli_args::media::Media;
+
+use crate::{context::Context, failure::Failure};
 
 /// Runs one of them.
 pub async fn run(context: &Context, command: Media) -> Result<(), Failure> {

@@ -3,13 +3,13 @@
 use std::{fs, path::Path};
 
 use indicatif::ProgressBar;
+use pacsvault_cli_args::media::Returned;
 use pacsvault_media::{Error, Flaw, Medium, verify::Event};
 use pacsvault_model::ids::WallMillis;
 use pacsvault_ports::peer::ErrorCode;
 use serde_json::json;
 
 use crate::{
-    args::media::Returned,
     context::Context,
     failure::Failure,
     output::{Out, counted, path_text, remark, size_text, time_text},

@@ -1,11 +1,11 @@
 //! The `study delete` and `object delete` commands.
 
+use pacsvault_cli_args::Rm;
 use pacsvault_model::ids::{ObjectKey, VersionNumber};
 use pacsvault_ports::peer::{Class, ErrorCode};
 use serde_json::json;
 
 use crate::{
-    args::Rm,
     commands::shared::destructive::request_deletion,
     context::Context,
     failure::Failure,

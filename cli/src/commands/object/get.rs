@@ -9,6 +9,7 @@ use std::{
 };
 
 use futures::StreamExt;
+use pacsvault_cli_args::Get;
 use pacsvault_client::Client;
 use pacsvault_model::{
     catalog::CommittedVersion,
@@ -21,7 +22,6 @@ use serde_json::json;
 
 use super::transfer::TransferBar;
 use crate::{
-    args::Get,
     context::Context,
     failure::Failure,
     output::{counted, path_text, remark, size_text},

@@ -8,7 +8,9 @@ mod stat;
 mod transfer;
 pub mod verify;
 
-use crate::{args::Object, context::Context, failure::Failure};
+use pacsvault_cli_args::Object;
+
+use crate::{context::Context, failure::Failure};
 
 pub async fn run(context: &Context, command: Object) -> Result<(), Failure> {
     match command {

@@ -6,6 +6,7 @@
 use std::{collections::BTreeSet, time::Instant};
 
 use pacsvault_admin::restore::{ChangeCounts, Plan, PointInTimeRestore};
+use pacsvault_cli_args::Restore;
 use pacsvault_client::Client;
 use pacsvault_dicom::patient_label;
 use pacsvault_model::{
@@ -16,7 +17,6 @@ use pacsvault_ports::peer::{Class, ErrorCode};
 use serde_json::json;
 
 use crate::{
-    args::Restore,
     commands::shared::{
         destructive::{deleting, destroy},
         retention_status::{about, of_patient, standings},

@@ -1,5 +1,6 @@
 //! The `object stat` command, which shows the metadata of an object.
 
+use pacsvault_cli_args::Head;
 use pacsvault_dicom::keyword;
 use pacsvault_model::{
     catalog::{CommittedVersion, command::Attribute},
@@ -13,7 +14,6 @@ use pacsvault_view::{
 use serde_json::{Map, Value, json};
 
 use crate::{
-    args::Head,
     commands::shared::version::{MARKER, survives_text},
     context::Context,
     failure::Failure,

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 
 use pacsvault_admin::redundancy::{ShardCounts, Summary, tolerated_failures};
+use pacsvault_cli_args::Verify;
 use pacsvault_coordinator::{ShardCheck, ShardFinding};
 use pacsvault_model::{
     catalog::CommittedVersion,
@@ -15,7 +16,6 @@ use pacsvault_ports::peer::ErrorCode;
 use serde_json::{Value, json};
 
 use crate::{
-    args::Verify,
     context::Context,
     failure::Failure,
     output::{counted, failures, table},

@@ -8,6 +8,7 @@ use std::{
 };
 
 use pacsvault_admin::{keyring, kubernetes};
+use pacsvault_cli_args::Pki;
 use pacsvault_keys::file::{KEYRING, ROOT_KEY};
 use pacsvault_model::ids::WallMillis;
 use pacsvault_ports::peer::ErrorCode;
@@ -19,7 +20,6 @@ use pacsvault_security::{
 use serde_json::{Value, json};
 
 use crate::{
-    args::Pki,
     context::Context,
     failure::Failure,
     output::{Listing, Row, counted, path_text, remark, time_text},

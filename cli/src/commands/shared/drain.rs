@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use pacsvault_cli_args::{Drain, Remove, Undrain};
 use pacsvault_client::Client;
 use pacsvault_model::{
     catalog::command::DrainTarget,
@@ -21,7 +22,6 @@ use tokio::time::{Instant, sleep};
 
 use super::{health::stripes, retry};
 use crate::{
-    args::{Drain, Remove, Undrain},
     context::Context,
     failure::Failure,
     output::{remark, size_text, span_text},

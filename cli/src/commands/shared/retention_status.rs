@@ -1,10 +1,11 @@
 //! Queries for the retention status of studies and buckets that are selected by name or by patient.
 
+use pacsvault_cli_args::retention::Reach;
 use pacsvault_client::Client;
 use pacsvault_model::wire::v1;
 use pacsvault_ports::peer::ErrorCode;
 
-use crate::{args::retention::Reach, failure::Failure, resolve::object::extent};
+use crate::{failure::Failure, resolve::object::extent};
 
 pub fn about(extent: &impl ToString) -> v1::ExplainRetentionRequest {
     v1::ExplainRetentionRequest { scope: extent.to_string(), ..v1::ExplainRetentionRequest::default() }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use pacsvault_cli_args::{Correct, Merge};
 use pacsvault_client::correction::{corrected_attributes, reason};
 use pacsvault_dicom::{
     correction::{is_correctable, mean, meant},
@@ -12,7 +13,6 @@ use pacsvault_ports::peer::ErrorCode;
 use serde_json::{Map, Value, json};
 
 use crate::{
-    args::{Correct, Merge},
     context::Context,
     failure::Failure,
     output::{Listing, Row, remark, time_text},

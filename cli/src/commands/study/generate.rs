@@ -1,11 +1,11 @@
 //! The `study generate` command, which writes a synthetic study.
 
+use pacsvault_cli_args::Sample;
 use pacsvault_dev::synthetic::{self, Recipe};
 use pacsvault_ports::peer::ErrorCode;
 use serde_json::json;
 
 use crate::{
-    args::Sample,
     context::Context,
     failure::Failure,
     output::{counted, path_text, size_text},

@@ -4,15 +4,13 @@ pub mod correct;
 mod generate;
 mod history;
 
+use pacsvault_cli_args::{Rm, Study, Verify};
+
 use super::{
     object::{delete, get, put, restore, verify},
     profile,
 };
-use crate::{
-    args::{Rm, Study, Verify},
-    context::Context,
-    failure::Failure,
-};
+use crate::{context::Context, failure::Failure};
 
 pub async fn run(context: &Context, command: Study) -> Result<(), Failure> {
     match command {

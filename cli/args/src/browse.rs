@@ -5,7 +5,7 @@ use std::time::Duration;
 use clap::{Args, ValueEnum};
 use pacsvault_model::ids::{Uid, WallMillis};
 
-use super::values::{parse_past, parse_span};
+use crate::values::{parse_past, parse_span};
 
 #[derive(Debug, Args)]
 pub struct Status {

@@ -2,7 +2,7 @@
 
 use clap::{Args, Subcommand};
 
-use super::{help::examples, values::ProfileArg};
+use crate::{examples::examples, values::ProfileArg};
 
 #[derive(Debug, Subcommand)]
 pub enum Profile {

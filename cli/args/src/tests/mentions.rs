@@ -18,7 +18,7 @@ const CHECKED_TOP_LEVEL_PAGES: [&str; 3] = ["README.md", "ARCHITECTURE.md", "CON
 
 #[test]
 fn mentioned_commands_exist() {
-    let repository = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
+    let repository = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
     let root = built_tree();
     let mut mention_count = 0;
     let mut failures = Vec::new();

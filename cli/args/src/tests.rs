@@ -7,7 +7,7 @@ use std::{collections::BTreeMap, ffi::OsString, fs};
 
 use clap::{ArgAction, Command};
 
-use super::{
+use crate::{
     Cli, Cluster, Operations,
     help::{self, Epilog},
     man,
@@ -23,19 +23,19 @@ fn error_text(line: &str) -> String {
 }
 
 /// Returns the command tree with the global options and `--help` added to every command.
-pub(super) fn built_tree() -> Command {
+pub(crate) fn built_tree() -> Command {
     let mut root = help::definition().disable_help_subcommand(true);
     root.build();
     root
 }
 
 /// Returns `command` and all commands below it, each parent before its children.
-pub(super) fn flatten(command: &Command) -> Vec<&Command> {
+pub(crate) fn flatten(command: &Command) -> Vec<&Command> {
     std::iter::once(command).chain(command.get_subcommands().flat_map(flatten)).collect()
 }
 
 /// Returns the full name of a command in a built tree, such as `pacsvault study put`.
-pub(super) fn full_name(command: &Command) -> &str {
+pub(crate) fn full_name(command: &Command) -> &str {
     command.get_bin_name().unwrap_or(command.get_name())
 }
 

@@ -5,8 +5,8 @@ use std::{path::PathBuf, time::Duration};
 use clap::{Args, Subcommand};
 use pacsvault_model::ids::Uid;
 
-use super::{
-    help::examples,
+use crate::{
+    examples::examples,
     values::{parse_duration, parse_span},
 };
 

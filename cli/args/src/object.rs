@@ -6,13 +6,14 @@ use clap::{ArgGroup, Args, Subcommand};
 use pacsvault_model::ids::{BucketName, ProfileName, Uid, WallMillis};
 use pacsvault_transfer::{download::Range, upload};
 
-use super::{
-    AsOf, Get, Restore,
-    help::examples,
+use crate::{
+    browse::AsOf,
+    examples::examples,
+    requests::{Get, Restore},
     values::{parse_object, parse_past, parse_range},
 };
 
-pub(super) const DEFAULT_MEDIA_TYPE: &str = "application/octet-stream";
+pub(crate) const DEFAULT_MEDIA_TYPE: &str = "application/octet-stream";
 
 #[derive(Debug, Subcommand)]
 pub enum Object {
@@ -83,7 +84,7 @@ pub enum Object {
 
 /// The concurrency of uploads and downloads.
 #[derive(Debug, Args)]
-pub(super) struct Jobs {
+pub(crate) struct Jobs {
     /// Number of files to transfer concurrently
     #[arg(long, value_name = "N", default_value_t = 4, value_parser = clap::value_parser!(u16).range(1..=256))]
     pub jobs: u16,
@@ -91,7 +92,7 @@ pub(super) struct Jobs {
 
 /// The options that `study put` and `object put` have in common.
 #[derive(Debug, Args)]
-pub(super) struct WriteOptions {
+pub(crate) struct WriteOptions {
     /// Profile to store the data with [default: the cluster's default profile]
     #[arg(long, value_name = "PROFILE")]
     pub profile: Option<ProfileName>,

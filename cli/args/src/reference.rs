@@ -1,17 +1,17 @@
 //! Generates `docs/reference/cli` from the command definitions, and checks that the committed pages are current.
 //!
-//! To update the pages, run `PACSVAULT_UPDATE_DOCS=1 cargo test -p pacsvault-cli reference_pages_are_up_to_date`.
+//! To update the pages, run `PACSVAULT_UPDATE_DOCS=1 cargo test -p pacsvault-cli-args reference_pages_are_up_to_date`.
 
 use std::{collections::BTreeMap, env, fs, path::Path};
 
 use clap::{Arg, ArgAction, Command};
 
-use super::{
+use crate::{
     help::{self, COMMON, Epilog, GLOBAL_SECTIONS, GROUP_TOPICS},
     tests::{built_tree, flatten, full_name},
 };
 
-const NOTICE: &str = "<!-- Generated from cli/src/args. Do not edit; see cli/src/args/reference.rs. -->";
+const NOTICE: &str = "<!-- Generated from cli/args/src. Do not edit; see cli/args/src/reference.rs. -->";
 
 const INTRODUCTION: &str = "\
 The `pacsvault` command stores and retrieves data and administers a cluster. This reference lists every command with \
@@ -25,7 +25,7 @@ to standard output, and errors, warnings and progress to standard error.";
 
 #[test]
 fn reference_pages_are_up_to_date() {
-    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference/cli");
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/reference/cli");
     let expected = pages();
     let mut actual = BTreeMap::new();
     for entry in fs::read_dir(&dir).into_iter().flatten() {

@@ -7,18 +7,18 @@ use clap::{
     error::{ContextKind, ContextValue, ErrorKind},
 };
 
-use super::{Cli, Common, Data, Global, Operations, Protection, Security, Tools};
+use crate::command::{Cli, Common, Data, Global, Operations, Protection, Security, Tools};
 
 /// A section of the overview.
-pub(super) struct Topic {
+pub(crate) struct Topic {
     pub title: &'static str,
     /// Returns whether the top-level command with the given name belongs to the section.
     contains: fn(&str) -> bool,
 }
 
-pub(super) const COMMON: Topic = Topic { title: "Common commands", contains: Common::has_subcommand };
+pub(crate) const COMMON: Topic = Topic { title: "Common commands", contains: Common::has_subcommand };
 
-pub(super) const GROUP_TOPICS: [Topic; 5] = [
+pub(crate) const GROUP_TOPICS: [Topic; 5] = [
     Topic { title: "Data", contains: Data::has_subcommand },
     Topic { title: "Protection", contains: Protection::has_subcommand },
     Topic { title: "Cluster", contains: Operations::has_subcommand },
@@ -27,7 +27,7 @@ pub(super) const GROUP_TOPICS: [Topic; 5] = [
 ];
 
 /// Titles and bodies of the sections that follow the global options. The bodies are both plain text and Markdown.
-pub(super) const GLOBAL_SECTIONS: [(&str, &str); 3] = [
+pub(crate) const GLOBAL_SECTIONS: [(&str, &str); 3] = [
     (
         "Configuration",
         "\
@@ -81,7 +81,7 @@ impl Topic {
 
 /// The text that follows a command's options, split up for the man pages and the reference.
 #[derive(Default)]
-pub(super) struct Epilog {
+pub(crate) struct Epilog {
     /// Paragraphs that precede the examples.
     pub notes: String,
     /// The examples as a shell script.
@@ -106,13 +106,6 @@ impl Epilog {
     }
 }
 
-/// Formats pairs of a comment and a shell snippet as the examples of a command.
-pub(super) fn examples(examples: &[(&str, &str)]) -> String {
-    let format = |(comment, snippet): &(&str, &str)| format!("  # {comment}\n  {}", snippet.replace('\n', "\n  "));
-    let blocks: Vec<String> = examples.iter().map(format).collect();
-    format!("Examples:\n{}", blocks.join("\n\n"))
-}
-
 /// Parses a command line, whose first element is the program name.
 ///
 /// # Errors
@@ -133,17 +126,17 @@ pub fn options_text() -> String {
 }
 
 /// Returns the command tree with the global options hidden, so that they do not bury each command's own options.
-pub(super) fn definition() -> Command {
+pub(crate) fn definition() -> Command {
     Cli::command().mut_args(|global| global.hide(true))
 }
 
 /// Returns a command that has only the global options.
-pub(super) fn global_options() -> Command {
+pub(crate) fn global_options() -> Command {
     Global::augment_args(Command::new("pacsvault")).disable_help_flag(true)
 }
 
 /// Returns the command tree as it is presented in a terminal.
-pub(super) fn command() -> Command {
+pub(crate) fn command() -> Command {
     let root = definition();
     let overview = overview(&root);
     root.override_help(overview).mut_subcommands(point_to_options)
@@ -157,7 +150,7 @@ fn point_to_options(command: Command) -> Command {
     command.after_help(epilog).mut_subcommands(point_to_options)
 }
 
-pub(super) fn summary(command: &Command) -> String {
+pub(crate) fn summary(command: &Command) -> String {
     command.get_about().map(ToString::to_string).unwrap_or_default()
 }
 

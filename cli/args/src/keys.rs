@@ -4,7 +4,7 @@ use std::{path::PathBuf, time::Duration};
 
 use clap::{Args, Subcommand};
 
-use super::{help::examples, values::parse_span};
+use crate::{examples::examples, values::parse_span};
 
 #[derive(Debug, Subcommand)]
 pub enum Key {

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use pacsvault_model::ids::{Uid, WallMillis};
 use pacsvault_transfer::download::Range;
 
-use super::AsOf;
+use crate::browse::AsOf;
 
 /// Data to retrieve: either `object`, or a study or series.
 #[derive(Debug)]

@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use clap::Subcommand;
 use pacsvault_security::{Role, pki::MEMBER_DAYS_DEFAULT};
 
-use super::{
-    help::examples,
+use crate::{
+    examples::examples,
     values::{SiteNodes, parse_role},
 };
 

@@ -5,8 +5,8 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use pacsvault_model::ids::{ProfileName, Uid};
 
-use super::{
-    help::examples,
+use crate::{
+    examples::examples,
     values::{parse_duration, parse_size, parse_span},
 };
 

@@ -69,12 +69,12 @@ fn is_object_or_bucket(text: &str) -> bool {
 }
 
 /// Parses the argument of a `study` command.
-pub(super) fn parse_study(text: &str) -> Result<Uid, String> {
+pub(crate) fn parse_study(text: &str) -> Result<Uid, String> {
     parse_study_name(text)?.parse().map_err(|error| format!("{error}"))
 }
 
 /// Accepts `UID` or `TENANT/UID`. The handler validates the parts.
-pub(super) fn parse_study_name(text: &str) -> Result<String, String> {
+pub(crate) fn parse_study_name(text: &str) -> Result<String, String> {
     if is_object_or_bucket(text) {
         return Err("expected a Study Instance UID; for an object key or a bucket, use `pacsvault object`".to_owned());
     }
@@ -82,7 +82,7 @@ pub(super) fn parse_study_name(text: &str) -> Result<String, String> {
 }
 
 /// Accepts an object key or a bucket. The handler validates it, because that requires the tenant.
-pub(super) fn parse_object(text: &str) -> Result<String, String> {
+pub(crate) fn parse_object(text: &str) -> Result<String, String> {
     if !is_object_or_bucket(text) {
         let expected = "expected @BUCKET or an object key such as tenant/study/series/instance";
         return Err(format!("{expected}; for a whole study, use `pacsvault study`"));
@@ -90,7 +90,7 @@ pub(super) fn parse_object(text: &str) -> Result<String, String> {
     Ok(text.to_owned())
 }
 
-pub(super) fn parse_range(text: &str) -> Result<Range, String> {
+pub(crate) fn parse_range(text: &str) -> Result<Range, String> {
     let invalid = || "expected FIRST-LAST or FIRST-, such as 0-131".to_owned();
     let (first, last) = text.split_once('-').ok_or_else(invalid)?;
     let first = first.parse().map_err(|_| invalid())?;
@@ -101,7 +101,7 @@ pub(super) fn parse_range(text: &str) -> Result<Range, String> {
     Ok(Range { first, last })
 }
 
-pub(super) fn parse_size(text: &str) -> Result<u64, String> {
+pub(crate) fn parse_size(text: &str) -> Result<u64, String> {
     let invalid = || "expected a number of bytes, optionally followed by KiB, MiB, GiB or TiB".to_owned();
     let lowercase = text.trim().to_ascii_lowercase();
     let (digits, unit) = split_unit(&lowercase);
@@ -121,7 +121,7 @@ pub(super) fn parse_size(text: &str) -> Result<u64, String> {
 /// hours.
 ///
 /// Only `0` needs no unit. If `--window 30` were read as seconds, it would purge data that was meant to be kept for days.
-pub(super) fn parse_duration(text: &str) -> Result<Duration, String> {
+pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
     let invalid = || "expected a duration with a unit, such as 500ms, 2s, 5m, 1h or 30d".to_owned();
     let span: Span = if text == "0" { Span::new() } else { text.parse().map_err(|_| invalid())? };
     let duration = span.to_duration(SpanRelativeTo::days_are_24_hours()).map_err(|_| invalid())?;
@@ -129,14 +129,14 @@ pub(super) fn parse_duration(text: &str) -> Result<Duration, String> {
 }
 
 /// Parses a duration within [`SPAN_RANGE`]. For compatibility, a bare number is also accepted and means seconds.
-pub(super) fn parse_span(text: &str) -> Result<Duration, String> {
+pub(crate) fn parse_span(text: &str) -> Result<Duration, String> {
     let span = parse_duration(text).ok().or_else(|| text.parse().ok().map(Duration::from_secs));
     span.filter(|span| SPAN_RANGE.contains(span))
         .ok_or_else(|| "expected a duration from 100ms to 24h, such as 500ms, 2s, 5m or 1h".to_owned())
 }
 
 /// Parses a time in the past: a timestamp with an offset, a UTC time without one, or a duration before now.
-pub(super) fn parse_past(text: &str) -> Result<WallMillis, String> {
+pub(crate) fn parse_past(text: &str) -> Result<WallMillis, String> {
     let now = Timestamp::now();
     let in_utc = || text.trim_end_matches(" UTC").parse::<DateTime>().ok()?.to_zoned(TimeZone::UTC).ok();
     let ago = || now.checked_sub(parse_duration(text.trim_end_matches(" ago")).ok()?).ok();
@@ -151,7 +151,7 @@ pub(super) fn parse_past(text: &str) -> Result<WallMillis, String> {
     Ok(WallMillis(time.as_millisecond().try_into().unwrap_or(0)))
 }
 
-pub(super) fn parse_role(text: &str) -> Result<Role, String> {
+pub(crate) fn parse_role(text: &str) -> Result<Role, String> {
     let role = Role::ALL.iter().find(|role| role.as_str() == text);
     role.copied().ok_or_else(|| "expected node, gateway, operator, auditor or backup".to_owned())
 }

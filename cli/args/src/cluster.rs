@@ -4,8 +4,8 @@ use std::{net::SocketAddr, path::PathBuf, time::Duration};
 
 use clap::{Args, Subcommand};
 
-use super::{
-    help::examples,
+use crate::{
+    examples::examples,
     values::{ProfileArg, parse_span},
 };
 

@@ -8,7 +8,7 @@ use clap_mangen::{
     roff::{Roff, roman},
 };
 
-use super::help::{self, Epilog, GLOBAL_SECTIONS};
+use crate::help::{self, Epilog, GLOBAL_SECTIONS};
 
 /// The name of the server binary, which would also be the default name of the page for `pacsvault node`.
 const NODE_SERVER: &str = "pacsvault-node";

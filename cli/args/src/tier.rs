@@ -5,7 +5,7 @@ use std::time::Duration;
 use clap::Subcommand;
 use pacsvault_model::ids::{ProfileName, Uid};
 
-use super::{help::examples, values::parse_duration};
+use crate::{examples::examples, values::parse_duration};
 
 #[derive(Debug, Subcommand)]
 pub enum Tier {

@@ -3,7 +3,7 @@
 use clap::{Args, Subcommand};
 use pacsvault_model::ids::Uid;
 
-use super::help::examples;
+use crate::examples::examples;
 
 #[derive(Debug, Subcommand)]
 pub enum Patient {

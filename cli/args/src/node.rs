@@ -5,7 +5,11 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use pacsvault_model::ids::VolumeId;
 
-use super::{Drain, Target, help::examples, values::parse_span};
+use crate::{
+    examples::examples,
+    requests::{Drain, Target},
+    values::parse_span,
+};
 
 #[derive(Debug, Subcommand)]
 pub enum Node {

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand};
 use pacsvault_model::{ids::Digest, policy::ROLES};
 
-use super::help::examples;
+use crate::examples::examples;
 
 #[derive(Debug, Subcommand)]
 pub enum Auth {

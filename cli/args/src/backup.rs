@@ -9,7 +9,7 @@ use pacsvault_model::{
     policy::check_label,
 };
 
-use super::{help::examples, values::parse_duration};
+use crate::{examples::examples, values::parse_duration};
 
 /// The default name of a repository in job reports.
 pub const MAIN: &str = "main";

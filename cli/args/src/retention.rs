@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 
-use super::{
-    help::examples,
+use crate::{
+    examples::examples,
     values::{parse_duration, parse_size},
 };
 

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use clap::{ArgGroup, Args, Subcommand};
 use pacsvault_model::{ids::Uid, policy::check_label};
 
-use super::help::examples;
+use crate::examples::examples;
 
 #[derive(Debug, Subcommand)]
 pub enum Media {

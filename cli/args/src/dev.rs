@@ -4,7 +4,7 @@ use std::{path::PathBuf, time::Duration};
 
 use clap::{Args, Subcommand};
 
-use super::values::parse_span;
+use crate::values::parse_span;
 
 pub const AFTER_HELP: &str = "\
 The cluster has three sites (a, b and c) with two nodes each (a1, a2, b1, ...) and one gateway. \

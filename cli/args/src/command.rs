@@ -1,59 +1,27 @@
-//! The command-line grammar and its help text.
-//!
-//! Commands have the form `pacsvault NOUN VERB`; only the few that are used daily are at the top level. The doc
-//! comments on commands and arguments are the help text: the first paragraph is the summary, and the rest is shown by
-//! `--help`. The man pages and `docs/reference/cli` are generated from the same definitions.
-//!
-//! **Invariants.** A long flag has the same meaning, value name and arity in every command. Every command has an
-//! example that parses.
-
-pub mod access;
-pub mod access_key;
-pub mod audit;
-pub mod backup;
-mod bench;
-mod browse;
-mod cluster;
-pub mod dev;
-pub mod help;
-mod keys;
-pub mod man;
-pub mod media;
-mod node;
-mod object;
-mod patient;
-mod pki;
-#[cfg(test)]
-mod reference;
-mod repair;
-mod requests;
-pub mod retention;
-pub mod share;
-mod study;
-#[cfg(test)]
-mod tests;
-pub mod tier;
-mod values;
+//! The top-level commands and the global options.
 
 use std::path::PathBuf;
 
 use clap::{ArgAction, Args, Parser, Subcommand};
 use clap_complete::Shell;
 
-use self::help::examples;
-pub use self::{
-    bench::{Bench, Benchmark, Load, Probe},
-    browse::{AsOf, Find, Ls, Rows, Status},
-    cluster::{Cluster, EvictionWebhook, Membership, Plan, WhatIf},
-    keys::{Key, KeyBackup, Provider},
-    node::{Node, Remove, Volume},
-    object::{Bucket, Head, Object, Receipt, Rm, Verify},
-    patient::{Merge, Patient},
+use crate::{
+    access, access_key, audit, backup,
+    bench::Bench,
+    browse::{Find, Ls, Status},
+    cluster::Cluster,
+    dev,
+    examples::examples,
+    keys::Key,
+    media,
+    node::{Node, Volume},
+    object::{Bucket, Object, Receipt},
+    patient::Patient,
     pki::Pki,
-    repair::{Profile, Repair, Scrub, ScrubCommand},
-    requests::{Drain, Get, Restore, Target, Undrain},
-    study::{Correct, Sample, Study},
-    values::SiteNodes,
+    repair::{Profile, Repair, ScrubCommand},
+    retention, share,
+    study::Study,
+    tier,
 };
 
 /// Store medical images in a pacsvault cluster, and operate the cluster

@@ -6,10 +6,11 @@ use clap::{Args, Subcommand};
 use pacsvault_model::ids::{ProfileName, Uid, WallMillis};
 use pacsvault_transfer::upload;
 
-use super::{
-    AsOf, Get, Restore,
-    help::examples,
+use crate::{
+    browse::AsOf,
+    examples::examples,
     object::{DEFAULT_MEDIA_TYPE, Jobs, WriteOptions},
+    requests::{Get, Restore},
     values::{parse_past, parse_study, parse_study_name},
 };
 

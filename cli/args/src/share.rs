@@ -5,7 +5,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use pacsvault_model::{catalog::shares::LASTS_MS_MAX, ids::Uid, policy::is_safe_url};
 
-use super::{help::examples, values::parse_duration};
+use crate::{examples::examples, values::parse_duration};
 
 #[derive(Debug, Subcommand)]
 pub enum Share {
