@@ -1,16 +1,19 @@
-//! May this node be stopped? The leader's answer, and the end of the lease that it gave.
+//! The disruption lease: the leader decides whether a node may be stopped, and ends the lease when that node has
+//! recovered.
 //!
-//! **Invariants.** Yes is said only when the log has granted the lease, and leadership is elsewhere. A node that is down already
-//! needs none: it is no question any more, so that it can be repaired, and nobody waits for it but by its shards. A leader that
-//! does not know yet who is up says so instead of guessing. Nothing else in the node asks for a lease ([`pacsvault_model::catalog::Lease`]
-//! says why).
+//! **Invariants.** A node may stop only after the Raft log has granted the lease and leadership is on another node. A
+//! node that is already down needs no lease, so that an operator can fix it; other nodes wait for it only because of
+//! its shards. A leader that does not yet know which nodes are up reports that instead of guessing. No other part of
+//! the node requests a lease; [`Lease`] explains why.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use pacsvault_catalog::lease;
+use pacsvault_consensus::Replica;
 use pacsvault_model::{
     catalog::{Command, Lease, Outcome},
     health::{
+        Pace,
         may_stop::may_stop,
         repair::{Planned, task},
         report::MayStop,
@@ -20,14 +23,14 @@ use pacsvault_model::{
     limits::LEASE_MILLIS,
 };
 use pacsvault_ports::{
-    env::blocking,
-    peer::{Class, ErrorCode, Freshness, PeerExt, RequestError},
+    env::{SharedEnv, blocking},
+    peer::{Class, ErrorCode, Freshness, Peer, PeerExt, RequestError},
 };
 
 use crate::{
-    Healer,
-    answers::FORWARD_DEADLINE,
-    leader::{stopping, target_of, unreadable},
+    catalog_reader::{stopping, unreadable},
+    forward::{FORWARD_DEADLINE, not_leader, remote_leader},
+    leadership::Leadership,
     pass::{INCOMPLETE_MAX, Surveyed, read_all},
 };
 
@@ -43,25 +46,33 @@ struct Heard {
     down: bool,
 }
 
-impl Healer {
+/// Grants and ends the disruption lease.
+pub struct LeaseManager {
+    env: SharedEnv,
+    peer: Arc<dyn Peer>,
+    replica: Arc<dyn Replica>,
+    pace: Pace,
+    leadership: Arc<Leadership>,
+}
+
+impl LeaseManager {
+    pub(crate) fn new(
+        env: SharedEnv,
+        peer: Arc<dyn Peer>,
+        replica: Arc<dyn Replica>,
+        pace: Pace,
+        leadership: Arc<Leadership>,
+    ) -> Self {
+        Self { env, peer, replica, pace, leadership }
+    }
+
     /// Whether this node may be stopped now; asked of the leader when that is another.
     ///
     /// # Errors
     /// Nobody leads, or the leader does not answer.
     pub async fn may_stop(&self, name: NodeName) -> Result<MayStop, RequestError> {
-        let status = self.parts.replica.status();
-        let Some(leader) = status.leader.filter(|leader| *leader != status.node) else {
-            return self.may_stop_here(name).await;
-        };
-        let target = self.parts.replica.layout().and_then(|layout| target_of(&layout, leader));
-        let target = target.ok_or_else(|| {
-            RequestError::new(
-                Class::Retry,
-                ErrorCode::NoLeader,
-                "the address of the leader is not known yet; retry shortly",
-            )
-        })?;
-        self.parts.peer.ask(&target, name, FORWARD_DEADLINE).await
+        let Some(target) = remote_leader(self.replica.as_ref())? else { return self.may_stop_here(name).await };
+        self.peer.ask(&target, name, FORWARD_DEADLINE).await
     }
 
     /// The same, only when this node leads.
@@ -69,9 +80,9 @@ impl Healer {
     /// # Errors
     /// It does not lead, or no majority confirms that it does.
     pub async fn may_stop_here(&self, name: NodeName) -> Result<MayStop, RequestError> {
-        self.parts.replica.wait(Freshness::Linearizable).await?;
+        self.replica.wait(Freshness::Linearizable).await?;
         let not_yet = |why: String| Ok(MayStop::NotYet(why));
-        let layout = self.parts.replica.layout().ok_or_else(stopping)?;
+        let layout = self.replica.layout().ok_or_else(stopping)?;
         let members = || layout.nodes.values().filter(|node| node.state != NodeState::Removed);
         // Nobody counts on who is no member.
         let Some(node) = members().find(|node| node.name == name) else { return Ok(MayStop::Yes) };
@@ -87,7 +98,7 @@ impl Healer {
                 names.join(", ")
             ));
         }
-        let held = self.lease().await?;
+        let held = self.current_lease().await?;
         if let Some(lease) = held.filter(|lease| lease.node != node.id)
             && let Some(holder) = members().find(|one| one.id == lease.node)
         {
@@ -98,7 +109,7 @@ impl Healer {
             return not_yet(why);
         }
         let grant = Command::GrantLease { node: node.id, began: heard.began, lasts_ms: LEASE_MILLIS };
-        match self.parts.replica.propose_own_local(vec![grant]).await?.into_iter().next() {
+        match self.replica.propose_own_local(vec![grant]).await?.into_iter().next() {
             Some(Outcome::Done) => {}
             // Somebody else was quicker, or has it by the log's time.
             Some(Outcome::Rejected(why)) => return not_yet(why.to_string()),
@@ -110,10 +121,10 @@ impl Healer {
                 ));
             }
         }
-        let status = self.parts.replica.status();
+        let status = self.replica.status();
         if status.node == node.id
             && status.voters.len() > 1
-            && let Err(fault) = self.parts.replica.hand_over().await
+            && let Err(fault) = self.replica.hand_over().await
         {
             return not_yet(format!("the node is the leader, and no other voter has taken over yet: {fault}"));
         }
@@ -121,39 +132,33 @@ impl Healer {
     }
 
     /// The lease in force, by the latest clock that this node knows: should it be wrong, the log has the last word.
-    pub(crate) async fn lease(&self) -> Result<Option<Lease>, RequestError> {
-        let view = self.parts.replica.view();
-        let read = blocking(self.parts.env.as_ref(), move || lease::lease(view.as_ref())).await;
+    pub(crate) async fn current_lease(&self) -> Result<Option<Lease>, RequestError> {
+        let view = self.replica.view();
+        let read = blocking(self.env.as_ref(), move || lease::lease(view.as_ref())).await;
         let lease = read.ok_or_else(stopping)?.map_err(|error| unreadable(&error))?;
-        let now = self.parts.replica.catalog_time().max(self.parts.env.wall());
+        let now = self.replica.catalog_time().max(self.env.wall());
         Ok(lease.filter(|lease| lease.until > now))
     }
 
     /// The lease that has done its work: its node is up again, steadily, and no shard is missing there any more.
-    pub(crate) fn lease_over(&self, surveyed: &Surveyed) -> Option<Lease> {
+    pub(crate) fn completed_lease(&self, surveyed: &Surveyed) -> Option<Lease> {
         let lease = surveyed.lease?;
         let layout = &surveyed.ground.layout;
         let up = layout.nodes.get(&lease.node).is_some_and(|node| node.state == NodeState::Up);
-        let back = self.leader(|leader| leader.liveness.is_back(lease.node, lease.began))?;
+        let back = self.leadership.with_state(|leader| leader.liveness.is_back(lease.node, lease.began))?;
         (up && back && missed(surveyed, lease.node) == 0).then_some(lease)
     }
 
     fn heard(&self, layout: &Layout, node: NodeId) -> Result<Heard, RequestError> {
-        let now = self.parts.env.now().0;
-        let known = self.leader(|leader| {
+        let now = self.env.now().0;
+        let known = self.leadership.with_state(|leader| {
             let began = leader.liveness.last_beats().get(&node).map_or(WallMillis(0), |(_, beat)| beat.began);
             (leader.liveness.silent(now, layout), began)
         });
-        let (silent, began) = known.ok_or_else(|| {
-            RequestError::new(
-                Class::Retry,
-                ErrorCode::NotLeader,
-                "this node is not the leader; send the request to the leader",
-            )
-        })?;
+        let (silent, began) = known.ok_or_else(not_leader)?;
         let members = layout.nodes.values().filter(|node| node.state != NodeState::Removed);
         let away = members.filter(|node| node.state != NodeState::Up || silent.contains_key(&node.id));
-        let early = |silence: &Duration| *silence < self.parts.pace.suspect_after;
+        let early = |silence: &Duration| *silence < self.pace.suspect_after;
         let unheard = silent.iter().filter(|(_, silence)| early(silence)).map(|(id, _)| *id);
         let up = |id: &NodeId| layout.nodes.get(id).is_some_and(|node| node.state == NodeState::Up);
         Ok(Heard {
@@ -172,8 +177,8 @@ impl Healer {
         mut away: BTreeSet<NodeId>,
     ) -> Result<Result<(), String>, RequestError> {
         away.remove(&node);
-        let (view, voters) = (self.parts.replica.view(), self.parts.replica.status().voters);
-        let judged = blocking(self.parts.env.as_ref(), move || {
+        let (view, voters) = (self.replica.view(), self.replica.status().voters);
+        let judged = blocking(self.env.as_ref(), move || {
             let (groups, incomplete) = read_all(view.as_ref())?;
             Ok(may_stop(node, &away, &layout, &voters, (&groups, &incomplete)))
         });
@@ -183,8 +188,10 @@ impl Healer {
     /// Why the lease of another node is still in force, for people.
     fn waits_for(&self, holder: &Node, lease: Lease, heard: &Heard) -> String {
         let name = &holder.name;
-        let left = lease.until.0.saturating_sub(self.parts.env.wall().0).div_ceil(60_000);
-        let back = self.leader(|leader| (leader.liveness.is_back(holder.id, lease.began), leader.surveyed.clone()));
+        let left = lease.until.0.saturating_sub(self.env.wall().0).div_ceil(60_000);
+        let back = self
+            .leadership
+            .with_state(|leader| (leader.liveness.is_back(holder.id, lease.began), leader.surveyed.clone()));
         let missed = |surveyed: Option<Arc<Surveyed>>| surveyed.map_or(0, |surveyed| missed(&surveyed, holder.id));
         let state = match back {
             Some((true, surveyed)) => match missed(surveyed) {

@@ -44,8 +44,8 @@ use pacsvault_ports::{
 use tokio::sync::{OnceCell, Semaphore, SemaphorePermit};
 
 use crate::{
+    catalog_reader::stopping,
     governor::{Governor, Ticket, Urgency},
-    leader::stopping,
     task_queue::{Stripe, stripe_of},
 };
 

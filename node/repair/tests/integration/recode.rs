@@ -60,7 +60,7 @@ fn count(world: &World, last: u64, profile: &Profile) -> usize {
 async fn held_back(healer: &Healer) -> Vec<String> {
     let asking = async {
         loop {
-            match healer.health().await {
+            match healer.health().report().await {
                 Ok(health) => return health.held_back,
                 Err(_) => tokio::time::sleep(Duration::from_millis(20)).await,
             }

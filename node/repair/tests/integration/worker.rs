@@ -43,7 +43,7 @@ async fn a_shard_that_was_never_durable_is_made_of_any_k() {
     let world = World::new(false);
     let id = world.store(1, 0b01_1111);
     let healer = world.healer(5, pace());
-    let done = healer.repair(world.task(id, &[(5, volume(5))])).await.unwrap();
+    let done = healer.worker().run(world.task(id, &[(5, volume(5))])).await.unwrap();
     let (written, read, _) = written(&done);
     assert_eq!((written, read), (SHARD, 4 * SHARD));
     assert!(world.is_whole(id));
@@ -55,7 +55,7 @@ async fn a_shard_is_copied_from_the_volume_that_is_to_be_emptied() {
     let id = world.store(1, catalog::ALL);
     // Nodes 0 and 3 are of one site.
     let (healer, _) = (world.healer(3, pace()), world.healer(0, pace()));
-    let done = healer.repair(world.task(id, &[(0, catalog::spare(0))])).await.unwrap();
+    let done = healer.worker().run(world.task(id, &[(0, catalog::spare(0))])).await.unwrap();
     assert_eq!(written(&done), (SHARD, SHARD, 0), "read once, and nothing between sites");
     assert_eq!(world.record(id).commit.stripes[0].placement[0], catalog::spare(0));
     assert!(world.is_whole(id));
@@ -66,10 +66,10 @@ async fn a_shard_that_its_new_home_still_holds_is_not_fetched_again() {
     let world = World::new(true);
     let id = world.store(1, catalog::ALL);
     let healer = world.healer(0, pace());
-    written(&healer.repair(world.task(id, &[(0, catalog::spare(0))])).await.unwrap());
+    written(&healer.worker().run(world.task(id, &[(0, catalog::spare(0))])).await.unwrap());
     // Only the former copy is left to read.
     world.shards().retain(|(held, shard), _| shard.shard != ShardIndex(0) || *held == volume(0));
-    let done = healer.repair(world.task(id, &[(0, volume(0))])).await.unwrap();
+    let done = healer.worker().run(world.task(id, &[(0, volume(0))])).await.unwrap();
     assert_eq!(written(&done), (SHARD, SHARD, 0), "its own former copy");
     assert!(world.is_whole(id));
 }
@@ -82,7 +82,7 @@ async fn damaged_bytes_are_neither_copied_nor_built_upon() {
         world.shards().get_mut(&(volume(shard), shard_id(1, shard))).unwrap().1 = Bytes::from(vec![9; 1_000]);
     }
     let healer = world.healer(0, pace());
-    let done = healer.repair(world.task(id, &[(0, catalog::spare(0)), (1, catalog::spare(1))])).await.unwrap();
+    let done = healer.worker().run(world.task(id, &[(0, catalog::spare(0)), (1, catalog::spare(1))])).await.unwrap();
     assert_eq!(written(&done).0, 2 * SHARD);
     assert!(world.is_whole(id));
 }
@@ -97,7 +97,7 @@ async fn a_wrong_byte_in_any_shard_that_is_read_is_found_and_read_around() {
         let mut bytes = sound.1.to_vec();
         bytes[7] ^= 1;
         world.shards().insert(place, (sound.0.clone(), bytes.into()));
-        written(&world.healer(5, pace()).repair(world.task(id, &[(5, volume(5))])).await.unwrap());
+        written(&world.healer(5, pace()).worker().run(world.task(id, &[(5, volume(5))])).await.unwrap());
         world.shards().insert(place, sound);
         assert!(world.is_whole(id), "with shard {wrong} wrong");
     }
@@ -110,7 +110,7 @@ async fn fewer_than_k_sound_shards_are_told_one_by_one() {
     world.shards().remove(&(volume(0), shard_id(1, 0)));
     world.shards().get_mut(&(volume(1), shard_id(1, 1))).unwrap().1 = Bytes::from(vec![9; 1_000]);
     let healer = world.healer(5, pace());
-    match healer.repair(world.task(id, &[(5, volume(5))])).await.unwrap() {
+    match healer.worker().run(world.task(id, &[(5, volume(5))])).await.unwrap() {
         Done::Irreparable(why) => {
             assert!(why.starts_with("only 3 of the 4"), "{why}");
             assert!(why.contains("shard 0 on") && why.contains("shard 1 on") && why.contains("shard 5"), "{why}");
@@ -125,7 +125,7 @@ async fn shards_out_of_reach_are_waited_for_not_given_up() {
     let id = world.store(1, 0b01_1111);
     (0..2).for_each(|node| world.set_dark(node, true));
     let healer = world.healer(5, pace());
-    let fault = healer.repair(world.task(id, &[(5, volume(5))])).await.unwrap_err();
+    let fault = healer.worker().run(world.task(id, &[(5, volume(5))])).await.unwrap_err();
     assert_eq!((fault.class, fault.code), (Class::Retry, ErrorCode::RepairFailed));
     assert_eq!(world.puts.load(Ordering::SeqCst), 0);
 }
@@ -137,7 +137,7 @@ async fn waits_for_silent_holders(world: &Arc<World>) -> JoinHandle<Result<Done,
     let healer = world.healer(6, pace());
     let moves = [0, 1, 2].map(|shard| (shard, catalog::spare(shard)));
     let task = world.task(id, &moves);
-    let ends = tokio::spawn(async move { healer.repair(task).await });
+    let ends = tokio::spawn(async move { healer.worker().run(task).await });
     until("copies of all three are asked for", || world.calls_into_silence() == (3, 3)).await;
     ends
 }
@@ -181,10 +181,10 @@ async fn a_volume_that_refuses_leaves_the_other_shards_repaired() {
     world.set_refusing(volume(5));
     let (healer, _) = (world.healer(4, pace()), world.healer(5, pace()));
     (0..4).for_each(|number| drop(world.healer(number, pace())));
-    let done = healer.repair(world.task(id, &[(4, volume(4)), (5, volume(5))])).await.unwrap();
+    let done = healer.worker().run(world.task(id, &[(4, volume(4)), (5, volume(5))])).await.unwrap();
     assert_eq!(written(&done).0, SHARD);
     assert_eq!(world.record(id).commit.stripes[0].persisted, 0b01_1111);
-    let fault = healer.repair(world.task(id, &[(5, volume(5))])).await.unwrap_err();
+    let fault = healer.worker().run(world.task(id, &[(5, volume(5))])).await.unwrap_err();
     assert!(fault.message.contains("PV-VOLUME-FULL"), "{fault}");
 }
 
@@ -196,13 +196,13 @@ async fn a_task_on_what_has_changed_does_nothing() {
     let task = world.task(id, &[(0, catalog::spare(0))]);
     let mut other = task.clone();
     other.persisted = 0b01_1111;
-    assert_eq!(healer.repair(other).await.unwrap(), Done::Outdated);
+    assert_eq!(healer.worker().run(other).await.unwrap(), Done::Outdated);
     let fence = Command::SetVolumeState { volume: catalog::spare(0), state: VolumeState::Fenced };
     assert_eq!(world.catalog().one(crate::support::START, fence), Outcome::Done);
-    assert_eq!(healer.repair(task.clone()).await.unwrap(), Done::Outdated, "its target does not count");
+    assert_eq!(healer.worker().run(task.clone()).await.unwrap(), Done::Outdated, "its target does not count");
     let delete = Command::Delete { key: world.record(id).commit.key, version: None };
     world.catalog().one(crate::support::START, delete);
-    assert_eq!(healer.repair(task).await.unwrap(), Done::Outdated, "deleted");
+    assert_eq!(healer.worker().run(task).await.unwrap(), Done::Outdated, "deleted");
     assert_eq!(world.puts.load(Ordering::SeqCst), 0);
 }
 
@@ -229,14 +229,14 @@ async fn a_crash_between_any_two_steps_leaves_the_old_homes_or_the_new_ones() {
                 std::panic::resume_unwind(Box::new("crash"));
             }
         });
-        let died = AssertUnwindSafe(healer.repair(task.clone())).catch_unwind().await;
+        let died = AssertUnwindSafe(healer.worker().run(task.clone())).catch_unwind().await;
         drop(trap);
         assert!(died.is_err(), "{tag} is passed");
         assert!(world.is_whole(id), "{tag}: every named home holds its shard");
         let done = homes(&world) != before;
         assert_eq!(done, tag == "healing.3", "{tag}");
         // The next life, with nothing remembered.
-        let again = world.healer(0, pace()).repair(task).await.unwrap();
+        let again = world.healer(0, pace()).worker().run(task).await.unwrap();
         assert_eq!(again == Done::Outdated, done, "{tag}: {again:?}");
         assert!(world.is_whole(id) && homes(&world)[0] == catalog::spare(0), "{tag}");
     }

@@ -350,11 +350,15 @@ impl Peer for Wire {
                     Ok(Reply::Lookup(Found { sealed: found.map(Box::new), applied: LogIndex(catalog.index) }))
                 }
                 Request::Layout(_) => Ok(Reply::Layout(world.layout())),
-                Request::Heartbeat(beat) => healer?.heartbeat(*beat).await.map(|()| Reply::Heartbeat(Accepted)),
-                Request::Repair(task) => healer?.repair(*task).await.map(Reply::Repair),
-                Request::Health => Ok(Reply::Health(Box::new(healer?.health_here().await?))),
-                Request::WhatIf(loss) => Ok(Reply::WhatIf(Box::new(healer?.what_if_here(loss).await?))),
-                Request::DrainPlan(target) => Ok(Reply::DrainPlan(Box::new(healer?.drain_plan_here(target).await?))),
+                Request::Heartbeat(beat) => {
+                    healer?.failure_detector().record_heartbeat(*beat).map(|()| Reply::Heartbeat(Accepted))
+                }
+                Request::Repair(task) => healer?.worker().run(*task).await.map(Reply::Repair),
+                Request::Health => Ok(Reply::Health(Box::new(healer?.health().report_here().await?))),
+                Request::WhatIf(loss) => Ok(Reply::WhatIf(Box::new(healer?.forecaster().what_if_here(loss).await?))),
+                Request::DrainPlan(target) => {
+                    Ok(Reply::DrainPlan(Box::new(healer?.forecaster().drain_plan_here(target).await?)))
+                }
                 Request::Status => Err(RequestError::new(Class::Retry, ErrorCode::Internal, "not told here")),
                 other => panic!("not asked by healing: {other:?}"),
             }

@@ -1,20 +1,23 @@
-//! The cold tier at work, on the node that leads: finds studies that nobody uses, and takes those that are on their way to where they go.
+//! Finds unused studies and moves studies to and from the cold tier.
 //!
-//! A round does one thing: a page of a study that is recalled, else a page of one that cools, else a look at a page of a tenant's studies.
-//! Rounds take turns with those of [`crate::recode`], and wait for repair and clients as these do.
+//! A round performs the first applicable step: it processes one page of a study that is being recalled, processes one
+//! page of a study that is moving to the cold tier, or checks one page of a tenant's studies for unused ones. Tiering
+//! yields to repair and to clients in the same way as re-encoding.
 //!
-//! **Invariants.** Nothing is stored here: a new leader goes through a study again, and passes over what is done. Work and memory of a round
-//! are bounded, however many studies are cold. A study that fails rests, longer each time, and holds up no other. No version goes to a
-//! code that is dearer than its own while it cools.
+//! **Invariants.** No state is stored: a new leader processes a study again and skips the versions that are complete.
+//! The work and memory of a round are bounded, regardless of the number of cold studies. A study that fails is
+//! retried with backoff and does not delay other studies. A version that moves to the cold tier never gets an erasure
+//! code with more overhead than its current one.
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, PoisonError},
+    sync::{Arc, Mutex, PoisonError},
     time::Duration,
 };
 
 use futures::{StreamExt, stream};
 use pacsvault_catalog::{access, objects, tiering};
+use pacsvault_consensus::Replica;
 use pacsvault_coordinator::Packing;
 use pacsvault_model::{
     catalog::{
@@ -29,14 +32,13 @@ use pacsvault_model::{
     layout::{Layout, profile::Code},
     wire::v1,
 };
-use pacsvault_ports::peer::RequestError;
+use pacsvault_ports::{env::SharedEnv, peer::RequestError};
 
-use crate::{
-    Healer,
-    recode::{LOOK_EVERY, One, PARALLEL, REASONS_MAX, RETRY_AFTER, Round},
-    telemetry,
-    wanted::visit,
+use super::{
+    listing::visit,
+    rewriter::{LOOK_EVERY, One, PARALLEL, REASONS_MAX, RETRY_AFTER, Rewriter, Round},
 };
+use crate::{catalog_reader::CatalogReader, telemetry};
 
 /// Studies that one round looks at.
 const STUDIES_AT_ONCE: usize = 128;
@@ -53,9 +55,9 @@ const WALK_EVERY_MAX: Duration = Duration::from_secs(3_600);
 /// Names a stored version.
 type Version = (ObjectKey, VersionNumber);
 
-/// What only the loop knows.
+/// The progress of tiering within one term.
 #[derive(Default)]
-pub(crate) struct Bench {
+pub(crate) struct TieringProgress {
     /// Of studies that are recalled, and of those that cool.
     lanes: [Lane; 2],
     resting: BTreeMap<Extent, Rest>,
@@ -166,7 +168,7 @@ impl Goal {
     }
 }
 
-impl Bench {
+impl TieringProgress {
     /// A turn has failed.
     fn rest(&mut self, goal: &Goal, now: Duration, reason: String) {
         let turn = goal.record.generation;
@@ -186,61 +188,91 @@ impl Bench {
     }
 }
 
-impl Healer {
+/// Moves studies between the hot and the cold tier.
+pub(crate) struct TierMover {
+    env: SharedEnv,
+    replica: Arc<dyn Replica>,
+    catalog: CatalogReader,
+    rewriter: Arc<Rewriter>,
+    /// The reasons for which work is currently delayed.
+    reasons: Mutex<Vec<String>>,
+}
+
+impl TierMover {
+    pub(crate) fn new(
+        env: SharedEnv,
+        replica: Arc<dyn Replica>,
+        catalog: CatalogReader,
+        rewriter: Arc<Rewriter>,
+    ) -> Self {
+        Self { reasons: Mutex::default(), env, replica, catalog, rewriter }
+    }
+
+    /// Returns the reasons for which work is currently delayed.
+    pub(crate) fn delay_reasons(&self) -> Vec<String> {
+        self.reasons.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
     /// One round, if this node leads in `term`.
-    pub(crate) async fn tier_round(self: &Arc<Self>, term: Term, bench: &mut Bench) -> Result<Round, RequestError> {
-        let layout = self.parts.replica.layout().filter(|layout| layout.format >= HISTORY_VERSION && self.leads(term));
+    pub(crate) async fn round(
+        self: &Arc<Self>,
+        term: Term,
+        progress: &mut TieringProgress,
+    ) -> Result<Round, RequestError> {
+        let layout =
+            self.replica.layout().filter(|layout| layout.format >= HISTORY_VERSION && self.rewriter.leads(term));
         let Some(layout) = layout else {
-            self.tell_tier(&v1::TierTotals::default(), Vec::new());
+            self.report(&v1::TierTotals::default(), Vec::new());
             return Ok(Round::Rest);
         };
-        let sums = self.read_catalog(|view| tiering::sums(view, None)).await?;
+        let sums = self.catalog.read(|view| tiering::sums(view, None)).await?;
         if sums.cooling + sums.recalling == 0 {
-            bench.resting.clear();
+            progress.resting.clear();
         }
-        let mut reasons = bench.reasons();
-        let yields = sums.cooling + sums.recalling > 0 && self.yields(&mut bench.yields_since, self.parts.env.now().0);
+        let mut reasons = progress.reasons();
+        let yields =
+            sums.cooling + sums.recalling > 0 && self.rewriter.yields(&mut progress.yields_since, self.env.now().0);
         reasons.extend(yields.then(|| "tier transitions are waiting for repair to finish".to_owned()));
-        let pauses = self.parts.env.now().0 < bench.paused_until;
+        let pauses = self.env.now().0 < progress.paused_until;
         reasons.extend(pauses.then(|| {
             format!(
                 "all tier transitions are paused for 90 minutes because more than {RESTING_MAX} studies failed to \
                  change tier"
             )
         }));
-        self.tell_tier(&sums, reasons);
+        self.report(&sums, reasons);
         if yields || pauses {
             return Ok(Round::Rest);
         }
         for (lane, (state, count)) in
             [(State::Recalling, sums.recalling), (State::Cooling, sums.cooling)].into_iter().enumerate()
         {
-            let turn = match bench.lanes[lane].turn.take() {
-                None if count > 0 => self.next_turn(bench, (lane, state), &layout).await?,
+            let turn = match progress.lanes[lane].turn.take() {
+                None if count > 0 => self.next_turn(progress, (lane, state), &layout).await?,
                 begun => begun,
             };
             if let Some(turn) = turn {
-                bench.lanes[lane].turn = self.tier_page(term, bench, turn).await?;
+                progress.lanes[lane].turn = self.tier_page(term, progress, turn).await?;
                 return Ok(Round::More);
             }
         }
-        self.find_unused(bench).await
+        self.find_unused(progress).await
     }
 
-    fn tell_tier(&self, sums: &v1::TierTotals, reasons: Vec<String>) {
+    fn report(&self, sums: &v1::TierTotals, reasons: Vec<String>) {
         telemetry::tier(sums);
-        *self.tiering.lock().unwrap_or_else(PoisonError::into_inner) = reasons;
+        *self.reasons.lock().unwrap_or_else(PoisonError::into_inner) = reasons;
     }
 
     /// The next study in this state that does not rest. They take turns.
     async fn next_turn(
         &self,
-        bench: &mut Bench,
+        progress: &mut TieringProgress,
         (lane, state): (usize, State),
         layout: &Arc<Layout>,
     ) -> Result<Option<Turn>, RequestError> {
-        let (last, layout, now) = (bench.lanes[lane].last.take(), layout.clone(), self.parts.env.now().0);
-        let goals = self.read_catalog(move |view| {
+        let (last, layout, now) = (progress.lanes[lane].last.take(), layout.clone(), self.env.now().0);
+        let goals = self.catalog.read(move |view| {
             let mut studies = tiering::moving(view, state, last.as_ref(), STUDIES_AT_ONCE)?;
             if studies.is_empty() {
                 studies = tiering::moving(view, state, None, STUDIES_AT_ONCE)?;
@@ -252,9 +284,9 @@ impl Healer {
             studies.into_iter().map(goal).collect::<Result<Vec<Goal>, Error>>()
         });
         for goal in goals.await? {
-            bench.lanes[lane].last = Some(goal.study.clone());
+            progress.lanes[lane].last = Some(goal.study.clone());
             let rests =
-                bench.resting.get(&goal.study).is_some_and(|it| it.turn == goal.record.generation && now < it.until);
+                progress.resting.get(&goal.study).is_some_and(|it| it.turn == goal.record.generation && now < it.until);
             // The view is of a store that moves.
             if !rests && goal.record.state() == state {
                 return Ok(Some(Turn { goal, token: Vec::new(), failure: None }));
@@ -267,11 +299,11 @@ impl Healer {
     async fn tier_page(
         self: &Arc<Self>,
         term: Term,
-        bench: &mut Bench,
+        progress: &mut TieringProgress,
         mut turn: Turn,
     ) -> Result<Option<Turn>, RequestError> {
         let (goal, token) = (turn.goal.clone(), std::mem::take(&mut turn.token));
-        let (found, next) = self.read_catalog(move |view| goal.page(view, &token)).await?;
+        let (found, next) = self.catalog.read(move |view| goal.page(view, &token)).await?;
         let goal = turn.goal.clone();
         let ones = found.into_iter().map(|version| self.clone().tier_one(term, goal.clone(), version));
         let (mut running, mut goes_on) = (stream::iter(ones).buffer_unordered(PARALLEL), !next.is_empty());
@@ -298,8 +330,8 @@ impl Healer {
             failure => failure,
         };
         match failure {
-            Some(reason) => bench.rest(&goal, self.parts.env.now().0, reason),
-            None => drop(bench.resting.remove(&goal.study)),
+            Some(reason) => progress.rest(&goal, self.env.now().0, reason),
+            None => drop(progress.resting.remove(&goal.study)),
         }
         Ok(None)
     }
@@ -307,21 +339,21 @@ impl Healer {
     async fn tier_one(self: Arc<Self>, term: Term, goal: Goal, (key, version): Version) -> Result<One, RequestError> {
         let asked = goal.clone();
         let look = move |view: &dyn View| Ok((asked.stands(view)?, objects::lookup(view, &key, Some(version))?));
-        let (stands, found) = self.read_catalog(look).await?;
-        if !stands || !self.leads(term) {
+        let (stands, found) = self.catalog.read(look).await?;
+        if !stands || !self.rewriter.leads(term) {
             return Ok(One::Over);
         }
         // Deleted meanwhile.
         let Some(sealed) = found else { return Ok(One::Done) };
-        let ((profile, packing), pace) = (goal.of(&sealed), self.pace_in(term));
-        let recoded = self.worker.coordinator().retier(&sealed, (&profile, packing), &pace).await;
-        Ok(self.judge_recoded(term, &sealed, recoded))
+        let ((profile, packing), pace) = (goal.of(&sealed), self.rewriter.pace_in(term));
+        let recoded = self.rewriter.coordinator().retier(&sealed, (&profile, packing), &pace).await;
+        Ok(self.rewriter.judge_recoded(term, &sealed, recoded))
     }
 
     /// Tells the log that all of a study is where it was to go; or answers why that is not so.
     async fn arrive(&self, goal: &Goal) -> Result<Option<String>, RequestError> {
         let measured = goal.clone();
-        let (bytes, compressed) = self.read_catalog(move |view| measured.measure(view)).await?;
+        let (bytes, compressed) = self.catalog.read(move |view| measured.measure(view)).await?;
         if goal.record.state() == State::Recalling && compressed > 0 {
             return Ok(Some(format!(
                 "PV-KEYS-UNAVAILABLE {compressed} versions remain compressed until a node with the keyring becomes \
@@ -330,30 +362,30 @@ impl Healer {
         }
         // It is refused if the study has changed meanwhile: then it has another turn.
         let step = Govern::Tier(goal.study.clone(), Step::Arrive(goal.record.generation, bytes));
-        self.parts.replica.propose_own_local(vec![step.into()]).await?;
+        self.replica.propose_own_local(vec![step.into()]).await?;
         Ok(None)
     }
 
     /// Looks at a page of the studies of one tenant, and lets those cool that nobody has used for long.
-    async fn find_unused(&self, bench: &mut Bench) -> Result<Round, RequestError> {
-        let (policy, now) = (self.read_catalog(access::policy).await?, self.parts.env.now().0);
-        if bench.policy_version != policy.message().version {
-            (bench.policy_version, bench.walks) = (policy.message().version, BTreeMap::new());
+    async fn find_unused(&self, progress: &mut TieringProgress) -> Result<Round, RequestError> {
+        let (policy, now) = (self.catalog.read(access::policy).await?, self.env.now().0);
+        if progress.policy_version != policy.message().version {
+            (progress.policy_version, progress.walks) = (policy.message().version, BTreeMap::new());
         }
         let tenants = policy.message().tenants.iter();
         let mut tiered =
             tenants.filter_map(|own| Some((own.name.parse::<Tenant>().ok()?, policy.cold_after_ms(&own.name)?)));
-        let next = tiered.find(|(tenant, _)| bench.walks.get(tenant).is_none_or(|walk| walk.not_before <= now));
+        let next = tiered.find(|(tenant, _)| progress.walks.get(tenant).is_none_or(|walk| walk.not_before <= now));
         let Some((tenant, after_ms)) = next else { return Ok(Round::Rest) };
-        let walk = bench.walks.entry(tenant.clone()).or_default();
+        let walk = progress.walks.entry(tenant.clone()).or_default();
         // Catalog time stands still while nothing is proposed, and this node's wall clock may be wrong.
-        let shown = self.parts.replica.catalog_time();
-        if bench.time.0 != shown {
-            bench.time = (shown, now);
+        let shown = self.replica.catalog_time();
+        if progress.time.0 != shown {
+            progress.time = (shown, now);
         }
-        let time = shown.0.saturating_add(now.saturating_sub(bench.time.1).as_millis().try_into().unwrap_or(0));
+        let time = shown.0.saturating_add(now.saturating_sub(progress.time.1).as_millis().try_into().unwrap_or(0));
         let (horizon, token) = (time.saturating_sub(after_ms), walk.token.clone());
-        let found = self.read_catalog(move |view| {
+        let found = self.catalog.read(move |view| {
             if tiering::sums(view, Some(&tenant))?.cooling >= COOLING_MAX {
                 return Ok((Vec::new(), Vec::new()));
             }
@@ -369,7 +401,7 @@ impl Healer {
             // Each is refused if it was used meanwhile.
             let commands: Vec<Command> =
                 unused.into_iter().map(|study| Govern::Tier(study, Step::Cool).into()).collect();
-            self.parts.replica.propose_own_local(commands).await?;
+            self.replica.propose_own_local(commands).await?;
         }
         Ok(Round::More)
     }

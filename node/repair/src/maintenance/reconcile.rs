@@ -1,35 +1,44 @@
-//! Reconciliation: every shard that the catalog counts on a volume must be held by it.
+//! Checks that a volume holds every shard that the catalog records on it.
 //!
-//! **How.** At start, when an operator lets a fenced volume back, and every so often, a walk over the stripes that the catalog places on the volume. What the volume's index
-//! does not hold is suspected; [`crate::damage`] looks again, and tells the log.
+//! Reconciliation runs at startup, when an operator unfences a volume, and periodically. It iterates over the stripes
+//! that the catalog places on the volume. A shard that is absent from the volume's index is passed to
+//! [`super::damage`], which verifies and reports it.
 //!
-//! **Invariants.** The catalog is read before the index: what is named was durable before, so what the index lacks has
-//! been moved away, deleted, or lost; a second, linearizable look tells which. Memory is bounded by a page. A volume
-//! that was out of service is not called up again before a walk over it has ended. The node serves readers meanwhile:
-//! every byte proves itself to them, so what the volume lacks is only a miss.
+//! **Invariants.** The catalog is read before the index. A shard was durable before the catalog recorded it, so an
+//! absent shard has been moved, deleted or lost, and a second, linearizable read determines which. Memory use is
+//! bounded by one page. A volume that was out of service is not reported as up until it has been reconciled. The node
+//! serves reads in the meantime: readers verify every byte, so an absent shard only causes a miss.
 
 use std::{
-    sync::{Arc, atomic::Ordering},
+    collections::BTreeMap,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
     time::Duration,
 };
 
 use metrics::counter;
 use pacsvault_catalog::{objects, repair};
+use pacsvault_consensus::Replica;
 use pacsvault_model::{
     catalog::{CommittedVersion, View, query::StripePosition},
+    health::Pace,
     ids::VolumeId,
     layout::VolumeState,
     shard::ShardId,
 };
 use pacsvault_ports::{
-    env::blocking,
+    env::{SharedEnv, blocking},
     peer::{Freshness, RequestError},
 };
 
-use crate::{
-    damage::{REPORT_MAX, counts_on, stopping, unreadable},
-    upkeep::{Kept, Standing, Upkeep},
+use super::{
+    damage::{DamageReporter, REPORT_MAX, counts_on},
+    scrub::Scrubber,
+    volumes::{ManagedVolume, ManagedVolumes, Standing, Trusted},
 };
+use crate::catalog_reader::{stopping, unreadable};
 
 /// Stripes per page: some milliseconds of reading.
 const PAGE_STRIPES: usize = 500;
@@ -38,25 +47,65 @@ const PAGE_PAUSE: Duration = Duration::from_millis(5);
 /// How often it is looked whether a walk is due.
 const RETRY_AFTER: Duration = Duration::from_secs(5);
 
-impl Upkeep {
+/// Compares the volumes of this node with the catalog.
+pub(crate) struct Reconciler {
+    env: SharedEnv,
+    replica: Arc<dyn Replica>,
+    pace: Pace,
+    volumes: Arc<ManagedVolumes>,
+    trusted: Arc<dyn Trusted>,
+    damage: Arc<DamageReporter>,
+    scrubber: Arc<Scrubber>,
+    /// Whether each volume has been reconciled since it was last fenced and since this node started.
+    reconciled: BTreeMap<VolumeId, AtomicBool>,
+}
+
+impl Reconciler {
+    pub(crate) fn new(
+        env: SharedEnv,
+        replica: Arc<dyn Replica>,
+        pace: Pace,
+        volumes: Arc<ManagedVolumes>,
+        trusted: Arc<dyn Trusted>,
+        damage: Arc<DamageReporter>,
+        scrubber: Arc<Scrubber>,
+    ) -> Self {
+        Self {
+            reconciled: volumes.ids().map(|id| (id, AtomicBool::new(false))).collect(),
+            env,
+            replica,
+            pace,
+            volumes,
+            trusted,
+            damage,
+            scrubber,
+        }
+    }
+
+    /// Returns whether `volume` has been reconciled since it was last out of service.
+    pub(crate) fn is_reconciled(&self, volume: VolumeId) -> bool {
+        self.reconciled.get(&volume).is_some_and(|reconciled| reconciled.load(Ordering::Acquire))
+    }
+
     /// Reconciles a volume when it comes into service and from time to time, for ever.
-    pub(crate) async fn keep_reconciled(self: Arc<Self>, id: VolumeId) {
-        let Some(kept) = self.kept.get(&id) else { return };
+    pub(crate) async fn run(self: Arc<Self>, id: VolumeId) {
+        let Some(kept) = self.volumes.get(id) else { return };
+        let Some(reconciled) = self.reconciled.get(&id) else { return };
         let mut due = Duration::ZERO;
         loop {
             self.regain(id, kept).await;
-            if self.known_as(id) == Some(VolumeState::Fenced) {
-                kept.compared.store(false, Ordering::Release);
+            if self.volumes.known_as(id) == Some(VolumeState::Fenced) {
+                reconciled.store(false, Ordering::Release);
             }
-            let compared = kept.compared.load(Ordering::Acquire);
-            if self.standing(id) == Standing::Ours && (!compared || self.env.now().0 >= due) {
+            let compared = reconciled.load(Ordering::Acquire);
+            if self.volumes.standing(id) == Standing::Ours && (!compared || self.env.now().0 >= due) {
                 match self.reconcile(id).await {
                     Ok(missing) => {
                         if missing > 0 {
                             pacsvault_model::sometimes!("recovery: volume lacked shards that the catalog named");
                             tracing::warn!(volume = %id, missing, "volume is missing shards that are listed in the catalog");
                         }
-                        kept.compared.store(true, Ordering::Release);
+                        reconciled.store(true, Ordering::Release);
                         due = self.env.now().0 + self.pace.reconcile_every;
                     }
                     Err(fault) => {
@@ -69,8 +118,8 @@ impl Upkeep {
     }
 
     /// Finds out whether a volume that failed in an earlier life takes writes, once an operator lets it back; then has all of it read.
-    async fn regain(&self, id: VolumeId, kept: &Kept) {
-        if self.trusted.trusted(id) || self.known_as(id) != Some(VolumeState::Away) {
+    async fn regain(&self, id: VolumeId, kept: &ManagedVolume) {
+        if self.trusted.trusted(id) || self.volumes.known_as(id) != Some(VolumeState::Away) {
             return;
         }
         match kept.volume.try_writes().await {
@@ -78,7 +127,7 @@ impl Upkeep {
                 pacsvault_model::sometimes!("recovery: volume trusted again that had failed");
                 tracing::info!(volume = %id, "volume accepts writes again");
                 self.trusted.trust(id);
-                if let Err(fault) = self.scrub_now(Some(id)) {
+                if let Err(fault) = self.scrubber.scrub_now(Some(id)) {
                     tracing::warn!(volume = %id, error = %fault, "cannot start a scrub of the volume");
                 }
             }
@@ -90,8 +139,8 @@ impl Upkeep {
     ///
     /// # Errors
     /// The catalog, the volume or the log could not serve; what was reported stays so.
-    pub async fn reconcile(&self, id: VolumeId) -> Result<u64, RequestError> {
-        let Some(kept) = self.kept.get(&id) else { return Ok(0) };
+    async fn reconcile(&self, id: VolumeId) -> Result<u64, RequestError> {
+        let Some(kept) = self.volumes.get(id) else { return Ok(0) };
         // Only so that a replica that was away for long does not suspect everything that was moved meanwhile.
         self.replica.wait(Freshness::Linearizable).await?;
         let (mut after, mut reported) = (None, 0);
@@ -102,7 +151,7 @@ impl Upkeep {
             let store = kept.volume.store();
             let missing: Vec<ShardId> = expected.into_iter().filter(|shard| !store.contains(*shard)).collect();
             for shards in missing.chunks(REPORT_MAX) {
-                reported += self.settle(id, shards.to_vec()).await?;
+                reported += self.damage.settle(id, shards.to_vec()).await?;
             }
             if last.is_none() {
                 counter!("pacsvault_reconcile_passes_total").increment(1);

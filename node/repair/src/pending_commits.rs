@@ -1,10 +1,13 @@
-//! The leader settles staged seals that their coordinators have left behind ([`pacsvault_model::catalog::staged`]).
+//! The leader resolves pending commits that their coordinators have abandoned. [`verdict`] decides the outcome from
+//! the responses of the nodes that store the shards.
 //!
-//! **Invariants.** No seal is aborted unless a holder says that its shard is missing. Nothing is remembered: a new leader asks again.
+//! **Invariants.** A commit is aborted only if one of those nodes reports that its shard is missing. No state is
+//! stored: a new leader queries the nodes again.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use futures::future::join_all;
+use pacsvault_consensus::Replica;
 use pacsvault_model::{
     catalog::{
         Command,
@@ -15,11 +18,11 @@ use pacsvault_model::{
     shard::ShardId,
 };
 use pacsvault_ports::{
-    env::tick,
-    peer::{PeerExt, ShardProof, VerifyShards},
+    env::{SharedEnv, tick},
+    peer::{Peer, PeerExt, ShardProof, VerifyShards},
 };
 
-use crate::{Healer, leader::target_of};
+use crate::forward::target_of;
 
 /// Between two looks at what is staged.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
@@ -30,10 +33,22 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(1);
 /// Searches wait for a staged seal. So one whose holders stay away is kept after this long, and counts as endangered like any version.
 const KEPT_AFTER: Duration = Duration::from_secs(60);
 
-impl Healer {
-    /// Settles for ever. Followers note since when a seal is staged, too: its coordinator may be lost together with the leader.
-    pub(crate) async fn settle(&self) {
-        let (env, replica) = (&self.parts.env, &self.parts.replica);
+/// Confirms or aborts abandoned pending commits.
+pub(crate) struct CommitResolver {
+    env: SharedEnv,
+    peer: Arc<dyn Peer>,
+    replica: Arc<dyn Replica>,
+}
+
+impl CommitResolver {
+    pub(crate) fn new(env: SharedEnv, peer: Arc<dyn Peer>, replica: Arc<dyn Replica>) -> Self {
+        Self { env, peer, replica }
+    }
+
+    /// Resolves pending commits until the node stops. Followers also track how long each commit has been pending, because
+    /// its coordinator can fail together with the leader.
+    pub(crate) async fn run(&self) {
+        let (env, replica) = (&self.env, &self.replica);
         let mut seen: BTreeMap<WriteId, Duration> = BTreeMap::new();
         let mut leads_since = None;
         loop {
@@ -73,13 +88,13 @@ impl Healer {
     }
 
     async fn holding(&self, staged: &StagedCommit, shard: ShardIndex, volume: VolumeId) -> Holding {
-        let Some(layout) = self.parts.replica.layout() else { return Holding::Unheard };
+        let Some(layout) = self.replica.layout() else { return Holding::Unheard };
         let node = layout.node_of(volume);
         let Some(target) = node.and_then(|node| target_of(&layout, node.id)) else { return Holding::Unheard };
         let is_given_up = node.is_some_and(|node| node.state == NodeState::Lost)
             || layout.volumes.get(&volume).is_some_and(|volume| volume.state == VolumeState::Fenced);
         let shards = vec![ShardId { instance: staged.record.commit.write_id, stripe: StripeIndex(0), shard }];
-        match self.parts.peer.ask(&target, VerifyShards { volume, shards }, ANSWER_WITHIN).await.as_deref() {
+        match self.peer.ask(&target, VerifyShards { volume, shards }, ANSWER_WITHIN).await.as_deref() {
             Ok([ShardProof::Sound(root)]) if *root == staged.record.commit.stripes[0].shard_root => Holding::Sound,
             Ok([ShardProof::Sound(_) | ShardProof::Damaged(_)]) => Holding::Damaged,
             Ok([ShardProof::Missing(epoch)]) => Holding::missing(staged.epochs[usize::from(shard.0)], *epoch),

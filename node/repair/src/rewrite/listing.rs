@@ -1,17 +1,17 @@
-//! What a study is to have, and what of it is coded otherwise: the reads of the catalog that re-encoding is made of.
+//! The catalog queries of re-encoding: the profile that each study should have, and the versions that are encoded
+//! differently.
 //!
-//! **Invariants.** Reads only. A page keeps at most [`FOUND_MAX`] versions, however many one instance has.
+//! **Invariants.** This module only reads. A page holds at most [`FOUND_MAX`] versions, regardless of how many
+//! versions an instance has.
 
 use std::collections::BTreeMap;
 
 use pacsvault_catalog::{objects, tiering};
 use pacsvault_model::{
     catalog::{CommittedVersion, Error, View, query::Scope},
-    ids::{Extent, ProfileName, VersionNumber},
+    ids::{Extent, ProfileName, Tenant, Uid, VersionNumber},
     layout::profile::Code,
 };
-
-use crate::recode::Study;
 
 /// Rows read at once.
 const ROWS: usize = 1_000;
@@ -19,6 +19,9 @@ const ROWS: usize = 1_000;
 const PAGE: usize = 64;
 /// Versions of one page that are kept to be re-encoded; what is beyond is found by the next count.
 const FOUND_MAX: usize = 512;
+
+/// Names a study.
+pub type Study = (Tenant, Uid);
 
 /// All wanted profiles.
 pub(crate) fn read_rows(view: &dyn View) -> Result<BTreeMap<Study, ProfileName>, Error> {

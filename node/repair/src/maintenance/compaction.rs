@@ -1,15 +1,21 @@
-//! Compaction in the background: gets back what deleted shards occupy, at the pace that clients leave.
+//! Reclaims the space of deleted shards in the background.
 //!
-//! **Invariants.** Idle work while there is room: small steps, with pauses that are longer while clients ask. When new content
-//! is refused for want of room, it goes on at full speed. What is damaged on the way is left and suspected.
+//! **Invariants.** While the volume has free space, compaction runs in small steps and pauses longer when clients are
+//! active. When the volume rejects writes because it is full, compaction runs at full speed. A damaged shard is left
+//! in place and marked as suspect.
 
 use std::{sync::Arc, time::Duration};
 
 use metrics::{counter, gauge};
 use pacsvault_model::{ids::VolumeId, layout::VolumeState};
+use pacsvault_ports::env::SharedEnv;
 use pacsvault_volume::Compacted;
 
-use crate::upkeep::{Kept, Upkeep};
+use super::{
+    activity::ClientActivity,
+    damage::DamageReporter,
+    volumes::{ManagedVolume, ManagedVolumes},
+};
 
 /// Bytes copied in one step: writers wait for some 10 ms.
 const STEP_BYTES: u64 = 4 << 20;
@@ -24,13 +30,30 @@ const LOOK_EVERY: Duration = Duration::from_secs(10);
 /// Dead bytes worth the work: one in five of those that live.
 const DEAD_PERCENT: u64 = 20;
 
-impl Upkeep {
+/// Compacts the volumes of this node.
+pub(crate) struct Compactor {
+    env: SharedEnv,
+    volumes: Arc<ManagedVolumes>,
+    activity: Arc<ClientActivity>,
+    damage: Arc<DamageReporter>,
+}
+
+impl Compactor {
+    pub(crate) fn new(
+        env: SharedEnv,
+        volumes: Arc<ManagedVolumes>,
+        activity: Arc<ClientActivity>,
+        damage: Arc<DamageReporter>,
+    ) -> Self {
+        Self { env, volumes, activity, damage }
+    }
+
     /// Compacts a volume whenever that is worth it, for ever.
-    pub(crate) async fn keep_compact(self: Arc<Self>, id: VolumeId) {
-        let Some(kept) = self.kept.get(&id) else { return };
+    pub(crate) async fn run(self: Arc<Self>, id: VolumeId) {
+        let Some(kept) = self.volumes.get(id) else { return };
         loop {
             self.env.sleep(LOOK_EVERY).await;
-            while self.sound(id) && worth_it(kept) {
+            while self.volumes.sound(id) && worth_it(kept) {
                 match kept.volume.compact_step(STEP_BYTES).await {
                     Ok(done) => {
                         self.account(id, &done);
@@ -48,10 +71,10 @@ impl Upkeep {
         }
     }
 
-    fn pause(&self, kept: &Kept) -> Duration {
+    fn pause(&self, kept: &ManagedVolume) -> Duration {
         if kept.volume.status().state == VolumeState::ReadOnly {
             PAUSE_HURRIED
-        } else if self.busy() {
+        } else if self.activity.busy() {
             PAUSE_BUSY
         } else {
             PAUSE
@@ -66,7 +89,7 @@ impl Upkeep {
             pacsvault_model::sometimes!("recovery: compaction freed a segment");
         }
         for shard in &done.damaged {
-            self.suspect(id, *shard);
+            self.damage.suspect(id, *shard);
         }
         let label = id.to_string();
         counter!("pacsvault_compaction_moved_bytes_total", "volume" => label.clone()).increment(done.moved_bytes);
@@ -76,7 +99,7 @@ impl Upkeep {
 }
 
 /// Whether enough is dead, or room is short.
-fn worth_it(kept: &Kept) -> bool {
+fn worth_it(kept: &ManagedVolume) -> bool {
     let status = kept.volume.status();
     // By the volume's own files: what others put on the same disk is nothing that compaction could get back.
     let dead = kept.volume.dead_bytes();

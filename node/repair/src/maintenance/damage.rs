@@ -1,21 +1,23 @@
-//! Damage on this node's volumes, from the first suspicion to the log.
+//! Verifies suspect shards on this node's volumes and reports damage through the Raft log.
 //!
-//! **How.** Whoever meets a shard that cannot be read, or is not there, suspects it. Then, in this order: a linearizable read of
-//! the catalog says that the shard is live, belongs here and counts; the shard is proven from the device once more; if that
-//! fails again, the log is told.
+//! Any component that finds a shard unreadable or missing marks it as suspect. A linearizable catalog read then
+//! confirms that the shard is live and is recorded as durable on this volume. The shard is verified from the device
+//! once more, and is reported if that verification also fails.
 //!
-//! **Invariants.** Only what the catalog counts here is reported, each shard once until it is repaired. A report can come too
-//! often or too late (then a sound shard is put again, which is answered at once), and can never claim more than there is. A
-//! suspicion that is lost is raised again by the next read, reconciliation or scrub.
+//! **Invariants.** Only shards that the catalog records on this volume are reported, each once until it is repaired.
+//! A report can be redundant or late, in which case repair writes an intact shard again and the volume acknowledges
+//! it immediately. A report never claims more redundancy than exists. If a suspect is dropped, the next read,
+//! reconciliation or scrub finds it again.
 
 use std::{
     collections::BTreeSet,
-    sync::{Arc, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
 
 use metrics::counter;
 use pacsvault_catalog::objects;
+use pacsvault_consensus::Replica;
 use pacsvault_model::{
     catalog::{Command, CommittedVersion, Outcome, View},
     ids::VolumeId,
@@ -23,12 +25,14 @@ use pacsvault_model::{
 };
 use pacsvault_ports::{
     crash,
-    env::blocking,
+    env::{SharedEnv, blocking},
     peer::{Class, ErrorCode, Freshness, RequestError, ShardProof},
 };
 use pacsvault_volume::{Error, Volume};
+use tokio::sync::Notify;
 
-use crate::upkeep::{Standing, Upkeep};
+use super::volumes::{ManagedVolumes, Standing};
+use crate::catalog_reader::{stopping, unreadable};
 
 /// Most shards in one report: the log allows 1 000.
 pub(crate) const REPORT_MAX: usize = 500;
@@ -72,24 +76,39 @@ pub(crate) fn belongs(sealed: &CommittedVersion, id: ShardId, proof: &ShardProof
     }
 }
 
-impl Upkeep {
+/// Verifies suspect shards and reports the damaged ones to the catalog.
+pub(crate) struct DamageReporter {
+    env: SharedEnv,
+    replica: Arc<dyn Replica>,
+    volumes: Arc<ManagedVolumes>,
+    /// Shards that may be damaged or missing.
+    suspects: Mutex<BTreeSet<(VolumeId, ShardId)>>,
+    /// Signaled when a suspect is added.
+    suspected: Notify,
+}
+
+impl DamageReporter {
+    pub(crate) fn new(env: SharedEnv, replica: Arc<dyn Replica>, volumes: Arc<ManagedVolumes>) -> Self {
+        Self { suspects: Mutex::default(), suspected: Notify::new(), env, replica, volumes }
+    }
+
     fn suspects(&self) -> MutexGuard<'_, BTreeSet<(VolumeId, ShardId)>> {
         self.suspects.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// A shard of this node's volume could not be read or was not found: looked into soon.
-    pub fn suspect(&self, volume: VolumeId, shard: ShardId) {
+    pub(crate) fn suspect(&self, volume: VolumeId, shard: ShardId) {
         let mut suspects = self.suspects();
-        if self.kept.contains_key(&volume) && suspects.len() < SUSPECTS_MAX {
+        if self.volumes.get(volume).is_some() && suspects.len() < SUSPECTS_MAX {
             suspects.insert((volume, shard));
             self.suspected.notify_one();
         }
     }
 
     /// Looks into suspicions for ever.
-    pub(crate) async fn settle_suspects(self: Arc<Self>) {
+    pub(crate) async fn run(self: Arc<Self>) {
         // Told from 0 on: the first damages must show as an increase.
-        for id in self.kept.keys() {
+        for id in self.volumes.ids() {
             counter!("pacsvault_scrub_corrupt_shards_total", "volume" => id.to_string()).increment(0);
         }
         loop {
@@ -97,7 +116,7 @@ impl Upkeep {
                 self.suspected.notified().await;
                 continue;
             };
-            let settled = match self.standing(volume) {
+            let settled = match self.volumes.standing(volume) {
                 Standing::Never => Ok(0),
                 Standing::NotYet => Err(RequestError::new(
                     Class::Retry,
@@ -128,7 +147,7 @@ impl Upkeep {
         Some((volume, taken))
     }
 
-    /// As [`Upkeep::settle`], for what this replica counts here: readers with old records ask for much that was moved away.
+    /// As [`DamageReporter::settle`], for what this replica counts here: readers with old records ask for much that was moved away.
     async fn look_into(&self, volume: VolumeId, shards: Vec<ShardId>) -> Result<u64, RequestError> {
         let view = self.replica.view();
         let look = move || counted(view.as_ref(), volume, &shards);
@@ -142,9 +161,9 @@ impl Upkeep {
     /// # Errors
     /// The catalog, the volume or the log could not serve; nothing is lost by asking again.
     pub(crate) async fn settle(&self, volume: VolumeId, shards: Vec<ShardId>) -> Result<u64, RequestError> {
-        let Some(kept) = self.kept.get(&volume) else { return Ok(0) };
+        let Some(kept) = self.volumes.get(volume) else { return Ok(0) };
         self.replica.wait(Freshness::Linearizable).await?;
-        if self.standing(volume) != Standing::Ours {
+        if self.volumes.standing(volume) != Standing::Ours {
             return Ok(0);
         }
         let view = self.replica.view();
@@ -201,16 +220,4 @@ fn counted(
         }
     }
     Ok(counted)
-}
-
-pub(crate) fn unreadable(error: &pacsvault_model::catalog::Error) -> RequestError {
-    RequestError::new(
-        Class::Bug,
-        ErrorCode::CatalogReadFailed,
-        format!("cannot read the catalog on this node: {error}"),
-    )
-}
-
-pub(crate) fn stopping() -> RequestError {
-    RequestError::new(Class::Retry, ErrorCode::ShuttingDown, "the node is shutting down")
 }

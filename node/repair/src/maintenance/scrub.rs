@@ -1,32 +1,44 @@
-//! The scrub: reads every shard of a volume within a deadline, proves it, and hands what fails to repair.
+//! Reads and verifies every shard of a volume within a deadline, and marks the shards that fail as suspect.
 //!
-//! **How.** One pass after the other over the ids in order. Its pace spreads the bytes over four fifths of the deadline, so that
-//! there is time to catch up; small volumes are done sooner. While clients ask it waits, as long as it is not behind. What it
-//! knows is saved every half minute as a note of the volume ([`crate::scrub_note`]) and goes on after a restart from there.
+//! Each pass visits the shards in ID order. It spreads the reads over four fifths of the deadline, which leaves time
+//! to catch up; small volumes finish sooner. The scrub pauses while clients are active, unless it is behind schedule.
+//! Its position is saved on the volume every 30 seconds ([`super::scrub_history`]), and it resumes from there after a
+//! restart.
 //!
-//! **Invariants.** The device is read, past every cache. A shard that is sound by itself must also lead to the root that the
-//! catalog has for its stripe. Nothing is said to be verified that was not; at most half a minute's work is done twice.
+//! **Invariants.** Reads bypass every cache. A shard with a valid checksum must also match the root that the catalog
+//! records for its stripe. A shard is never reported as verified unless it was, and a restart repeats at most 30
+//! seconds of work.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
 
+use futures::future::select;
 use metrics::{counter, gauge};
 use pacsvault_catalog::objects;
+use pacsvault_consensus::Replica;
 use pacsvault_model::{
+    health::Pace,
     ids::{VolumeId, WallMillis},
     shard::{ShardHeader, ShardId},
 };
 use pacsvault_ports::{
     crash,
-    env::blocking,
-    peer::{RequestError, ShardProof},
+    env::{SharedEnv, blocking},
+    peer::{Class, ErrorCode, RequestError, ShardProof},
 };
 use pacsvault_volume::Error;
+use tokio::sync::Notify;
 
-use crate::{
-    damage::{belongs, stopping, unreadable},
-    scrub_note::{Census, History, Pass},
-    upkeep::{Kept, Upkeep},
+use super::{
+    activity::ClientActivity,
+    damage::{DamageReporter, belongs},
+    scrub_history::{Census, History, Pass},
+    volumes::{ManagedVolume, ManagedVolumes},
 };
+use crate::catalog_reader::{stopping, unreadable};
 
 /// Name of the note.
 const NOTE: &str = "scrub";
@@ -59,8 +71,9 @@ const RECORD_BYTES: u64 = 1 << 10;
 
 /// What the loop of one volume carries along.
 struct Scrub<'a> {
-    upkeep: &'a Upkeep,
-    kept: &'a Kept,
+    scrubber: &'a Scrubber,
+    request: &'a ScrubRequest,
+    kept: &'a ManagedVolume,
     id: VolumeId,
     history: History,
     saved: Duration,
@@ -85,17 +98,90 @@ enum Step {
     Rest(Duration),
 }
 
-impl Upkeep {
+/// An operator's request to scrub one volume immediately.
+#[derive(Default)]
+struct ScrubRequest {
+    /// Set by the request, and cleared when the scrub starts the pass.
+    pending: Mutex<bool>,
+    wake: Notify,
+}
+
+impl ScrubRequest {
+    fn pending(&self) -> MutexGuard<'_, bool> {
+        self.pending.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Scrubs the volumes of this node.
+pub(crate) struct Scrubber {
+    env: SharedEnv,
+    replica: Arc<dyn Replica>,
+    pace: Pace,
+    volumes: Arc<ManagedVolumes>,
+    activity: Arc<ClientActivity>,
+    damage: Arc<DamageReporter>,
+    requests: BTreeMap<VolumeId, ScrubRequest>,
+}
+
+impl Scrubber {
+    pub(crate) fn new(
+        env: SharedEnv,
+        replica: Arc<dyn Replica>,
+        pace: Pace,
+        volumes: Arc<ManagedVolumes>,
+        activity: Arc<ClientActivity>,
+        damage: Arc<DamageReporter>,
+    ) -> Self {
+        Self {
+            requests: volumes.ids().map(|id| (id, ScrubRequest::default())).collect(),
+            env,
+            replica,
+            pace,
+            volumes,
+            activity,
+            damage,
+        }
+    }
+
+    /// Begins to verify one volume, or all, from the first shard on and at full speed.
+    ///
+    /// # Errors
+    /// The volume is not on this node.
+    pub(crate) fn scrub_now(&self, volume: Option<VolumeId>) -> Result<(), RequestError> {
+        if let Some(unknown) = volume.filter(|volume| !self.requests.contains_key(volume)) {
+            let text = format!(
+                "cannot start a scrub: volume {unknown} is not on this node; send the request to the node that owns it"
+            );
+            return Err(RequestError::new(Class::NotFound, ErrorCode::UnknownVolume, text));
+        }
+        for (id, request) in self.requests.iter().filter(|(id, _)| volume.is_none_or(|only| only == **id)) {
+            *request.pending() = true;
+            if let Some(managed) = self.volumes.get(*id) {
+                managed.age().hurried = true;
+            }
+            request.wake.notify_one();
+        }
+        Ok(())
+    }
+
+    /// Sleeps for `most`, or until an operator requests a scrub.
+    async fn rest(&self, request: &ScrubRequest, most: Duration) {
+        let woken = std::pin::pin!(request.wake.notified());
+        select(woken, self.env.sleep(most)).await;
+    }
+
     /// Verifies a volume over and over, for ever.
-    pub(crate) async fn keep_scrubbing(self: Arc<Self>, id: VolumeId) {
-        let Some(kept) = self.kept.get(&id) else { return };
+    pub(crate) async fn run(self: Arc<Self>, id: VolumeId) {
+        let Some(kept) = self.volumes.get(id) else { return };
+        let Some(request) = self.requests.get(&id) else { return };
         let now = self.env.wall();
         let note = kept.volume.load_note(NOTE).await.ok().flatten();
         let history = note.and_then(|bytes| History::decode(&bytes)).map(|history| history.believed(now));
         let fresh = history.is_none();
         let history = history.unwrap_or_else(|| History::new(now));
         let saved = self.env.now().0;
-        let mut scrub = Scrub { upkeep: &self, kept, id, history, saved, counted: None, owed: Duration::ZERO };
+        let mut scrub =
+            Scrub { scrubber: &self, request, kept, id, history, saved, counted: None, owed: Duration::ZERO };
         if fresh {
             // From now on the times at which shards are written count.
             scrub.save().await;
@@ -103,10 +189,10 @@ impl Upkeep {
         loop {
             match scrub.step().await {
                 Ok(Step::More) => {}
-                Ok(Step::Rest(most)) => self.rest(kept, most).await,
+                Ok(Step::Rest(most)) => self.rest(request, most).await,
                 Err(fault) => {
                     tracing::debug!(volume = %id, code = %fault.code, error = %fault, "scrub deferred");
-                    self.rest(kept, LOOK_EVERY).await;
+                    self.rest(request, LOOK_EVERY).await;
                 }
             }
         }
@@ -115,12 +201,12 @@ impl Upkeep {
 
 impl Scrub<'_> {
     fn wall(&self) -> WallMillis {
-        self.upkeep.env.wall()
+        self.scrubber.env.wall()
     }
 
     async fn step(&mut self) -> Result<Step, RequestError> {
         self.count_when_due().await?;
-        if !self.upkeep.sound(self.id) {
+        if !self.scrubber.volumes.sound(self.id) {
             return Ok(Step::Rest(LOOK_EVERY));
         }
         if let Some(rest) = self.begin_when_due() {
@@ -133,19 +219,19 @@ impl Scrub<'_> {
             self.history.finish();
             self.save().await;
             self.counted = None;
-            self.kept.age().hurried = *self.kept.wanted();
+            self.kept.age().hurried = *self.request.pending();
             tracing::info!(volume = %self.id, bytes = self.progress().bytes, "scrub completed");
             return Ok(Step::More);
         }
         for shard in page {
-            if *self.kept.wanted() {
+            if *self.request.pending() {
                 break;
             }
             self.wait_for_clients().await;
             let bytes = self.verify(shard).await?;
             self.history.advance(shard, bytes);
             self.pay(bytes).await;
-            if self.upkeep.env.now().0.saturating_sub(self.saved) >= SAVE_EVERY {
+            if self.scrubber.env.now().0.saturating_sub(self.saved) >= SAVE_EVERY {
                 self.save().await;
             }
         }
@@ -159,13 +245,13 @@ impl Scrub<'_> {
 
     /// In which time a pass is meant to be done.
     fn within(&self) -> Duration {
-        self.upkeep.pace.scrub_within / WITHIN_PARTS.1 * WITHIN_PARTS.0
+        self.scrubber.pace.scrub_within / WITHIN_PARTS.1 * WITHIN_PARTS.0
     }
 
     /// Begins a pass if it is time to; otherwise, and if none is under way, says how long that takes.
     fn begin_when_due(&mut self) -> Option<Duration> {
         let now = self.wall();
-        if std::mem::take(&mut *self.kept.wanted()) {
+        if std::mem::take(&mut *self.request.pending()) {
             self.history.begin(now, true);
             self.kept.age().hurried = true;
             return None;
@@ -176,7 +262,7 @@ impl Scrub<'_> {
         };
         if !present.complete {
             // Somebody may have asked since: who waits must not take that for done.
-            self.kept.age().hurried = present.hurried || *self.kept.wanted();
+            self.kept.age().hurried = present.hurried || *self.request.pending();
             return None;
         }
         let left = present.rest(now, self.within());
@@ -197,10 +283,10 @@ impl Scrub<'_> {
             }
             Err(error) => return Err(error.into()),
         };
-        let view = self.upkeep.replica.view();
+        let view = self.scrubber.replica.view();
         // A replica that lags knows less, but nothing else: the root of a stripe never changes.
         let look = move || objects::by_instance(view.as_ref(), shard.instance);
-        let sealed = blocking(self.upkeep.env.as_ref(), look).await.ok_or_else(stopping)?;
+        let sealed = blocking(self.scrubber.env.as_ref(), look).await.ok_or_else(stopping)?;
         let sealed = sealed.map_err(|error| unreadable(&error))?;
         let sound = match (&sealed, &proof) {
             (Some(sealed), proof) => belongs(sealed, shard, proof),
@@ -210,7 +296,7 @@ impl Scrub<'_> {
         if !sound {
             pacsvault_model::sometimes!("recovery: scrub found damage");
             tracing::warn!(volume = %self.id, %shard, result = ?proof, "scrub found a corrupt shard");
-            self.upkeep.suspect(self.id, shard);
+            self.scrubber.damage.suspect(self.id, shard);
         }
         self.kept.age().verified += 1;
         let label = self.id.to_string();
@@ -231,17 +317,17 @@ impl Scrub<'_> {
 
     /// Leaves the disk to clients, as long as the pass is in time.
     async fn wait_for_clients(&self) {
-        while self.upkeep.busy() && !self.progress().hurried && !*self.kept.wanted() {
+        while self.scrubber.activity.busy() && !self.progress().hurried && !*self.request.pending() {
             if self.progress().bytes < self.schedule().0 {
                 return;
             }
-            self.upkeep.env.sleep(BUSY_PAUSE).await;
+            self.scrubber.env.sleep(BUSY_PAUSE).await;
         }
     }
 
     /// Sleeps as long as `bytes` may take.
     async fn pay(&mut self, bytes: u64) {
-        let rate = match (self.progress().hurried, self.upkeep.busy()) {
+        let rate = match (self.progress().hurried, self.scrubber.activity.busy()) {
             (true, false) => RATE_HURRIED,
             (true, true) => RATE_HURRIED_BUSY,
             (false, _) => self.schedule().1.clamp(RATE_MIN, RATE_MAX),
@@ -249,13 +335,13 @@ impl Scrub<'_> {
         self.owed += Duration::from_nanos(bytes.saturating_mul(1_000_000_000) / rate);
         if self.owed >= PAUSE_MIN {
             let pause = std::mem::take(&mut self.owed).min(LOOK_EVERY);
-            self.upkeep.rest(self.kept, pause).await;
+            self.scrubber.rest(self.request, pause).await;
         }
     }
 
     /// Saves what is known, with a mark for what comes.
     async fn save(&mut self) {
-        self.saved = self.upkeep.env.now().0;
+        self.saved = self.scrubber.env.now().0;
         let apart = u64::try_from((self.within() / MARKS).as_millis()).unwrap_or(u64::MAX);
         self.history.mark(self.wall(), apart);
         // CRASH(healing.scrub.1): the note before is there, or this one: what was verified since is verified again.
@@ -267,7 +353,7 @@ impl Scrub<'_> {
 
     /// Counts shards by age: the index alone is read.
     async fn count_when_due(&mut self) -> Result<(), RequestError> {
-        let now = self.upkeep.env.now().0;
+        let now = self.scrubber.env.now().0;
         let shards = self.kept.volume.status().shards;
         let every = COUNT_EVERY * u32::try_from(1 + shards / 100_000).unwrap_or(u32::MAX);
         if self.counted.is_some_and(|counted| now.saturating_sub(counted) < every) {

@@ -1,8 +1,7 @@
-//! Tests of the book of re-encoding; what it reads and writes is tested with a cluster.
-
-use pacsvault_model::health::Sums;
+//! Tests of the re-encoding backlog. The integration tests cover the reads and writes of re-encoding.
 
 use super::*;
+use crate::rewrite::rewriter::LOOK_EVERY;
 
 const START: Duration = Duration::from_secs(1_000);
 
@@ -24,8 +23,8 @@ fn codes(hot: (u8, u8)) -> BTreeMap<ProfileName, Code> {
 }
 
 /// Three studies with two versions left each.
-fn book() -> Book {
-    let mut book = Book::default();
+fn book() -> Backlog {
+    let mut book = Backlog::default();
     book.rows(START, rows(&[(1, "hot"), (2, "hot"), (3, "cold")]), codes((2, 4)));
     for (study, _) in book.uncounted(9) {
         book.counted(&study, 2);
@@ -33,7 +32,7 @@ fn book() -> Book {
     book
 }
 
-fn turn(book: &mut Book, now: Duration) -> Option<Study> {
+fn turn(book: &mut Backlog, now: Duration) -> Option<Study> {
     book.next(now).map(|(study, _)| study)
 }
 
@@ -97,7 +96,7 @@ fn a_study_that_fails_waits_longer_each_time_tells_why_and_holds_up_no_other() {
 
 #[test]
 fn reasons_are_told_for_a_few_studies_only() {
-    let mut book = Book::default();
+    let mut book = Backlog::default();
     let many: Vec<(u32, &str)> = (1..=20).map(|number| (number, "hot")).collect();
     book.rows(START, rows(&many), codes((2, 4)));
     (1..=20).for_each(|number| book.ended(&study(number), START, Some("full".to_owned())));
@@ -108,7 +107,7 @@ fn reasons_are_told_for_a_few_studies_only() {
 
 #[test]
 fn with_many_studies_a_count_ends_before_the_next_begins() {
-    let mut book = Book::default();
+    let mut book = Backlog::default();
     let many = rows(&(1_000..9_000).map(|number| (number, "hot")).collect::<Vec<_>>());
     let (mut now, mut seen) = (START, BTreeMap::new());
     let long = RECOUNT_EVERY * 3;
@@ -145,18 +144,4 @@ fn nothing_is_begun_in_a_profile_that_is_held() {
     book.hold(BTreeMap::new());
     let turns: BTreeSet<_> = (0..3).filter_map(|_| turn(&mut book, START)).collect();
     assert_eq!((turns.len(), book.reasons().len()), (3, 0));
-}
-
-#[test]
-fn what_cannot_be_repaired_is_not_waited_for() {
-    let sums = |stripes, shard_bytes| Sums { stripes, shard_bytes, content_bytes: 4 * shard_bytes };
-    let told = |waiting, below, quarantined| {
-        let waiting = [(Cause::Repair, waiting)].into();
-        comes_first(&Survey { waiting, below_contract: below, ..Survey::default() }, quarantined)
-    };
-    assert_eq!(comes_first(&Survey::default(), 0), (false, false));
-    assert_eq!(told(sums(3, 900), sums(2, 800), 0), (true, true));
-    assert_eq!(told(sums(1, 0), sums(1, 300), 1), (false, false), "one is lost");
-    assert_eq!(told(sums(1, 300), sums(1, 300), 1), (false, false), "a worker found one lost");
-    assert_eq!(told(sums(2, 300), sums(1, 300), 1), (true, false), "another one waits beside");
 }

@@ -1,0 +1,122 @@
+//! The state that the repair components share while this node is the Raft leader.
+//!
+//! **Invariants.** The state is derived from the catalog and from heartbeats, and is discarded when the term changes.
+//! Its lock is never held across an await.
+
+use std::{
+    collections::BTreeSet,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+};
+
+use pacsvault_consensus::Replica;
+use pacsvault_model::{
+    catalog::{Command, Outcome},
+    health::{Pace, liveness::Liveness},
+    ids::Term,
+    limits::COMMANDS_PER_ENTRY_MAX,
+};
+use pacsvault_ports::env::SharedEnv;
+use tokio::sync::{Notify, futures::Notified};
+
+use crate::{pass::Surveyed, task_queue::TaskQueue, telemetry};
+
+/// The state of the leader within one term.
+pub(crate) struct LeaderState {
+    pub term: Term,
+    /// The availability of nodes and volumes.
+    pub liveness: Liveness,
+    /// The tasks that are planned or running.
+    pub queue: TaskQueue,
+    /// The most recent survey of the catalog.
+    pub surveyed: Option<Arc<Surveyed>>,
+    /// The reasons for which the last pass held work back.
+    pub held_back: BTreeSet<String>,
+}
+
+/// Creates and discards the [`LeaderState`] as this node gains and loses leadership.
+pub(crate) struct Leadership {
+    env: SharedEnv,
+    replica: Arc<dyn Replica>,
+    pace: Pace,
+    state: Mutex<Option<LeaderState>>,
+    /// Signaled when the scheduler has new work.
+    wake: Notify,
+}
+
+impl Leadership {
+    pub(crate) fn new(env: SharedEnv, replica: Arc<dyn Replica>, pace: Pace) -> Self {
+        Self { state: Mutex::default(), wake: Notify::new(), env, replica, pace }
+    }
+
+    /// Calls `access` with the state of the current term, and creates that state on first use. If this node is not the
+    /// leader, discards the state and returns `None`.
+    pub(crate) fn with_state<T>(&self, access: impl FnOnce(&mut LeaderState) -> T) -> Option<T> {
+        let status = self.replica.status();
+        let mut leader = self.lock();
+        if status.leader != Some(status.node) || status.fatal.is_some() {
+            if leader.take().is_some() {
+                pacsvault_model::sometimes!("recovery: deposed leader left repair to the next");
+                tracing::info!(term = %status.term, "stopped coordinating repair because this node is no longer the leader");
+                telemetry::leads(false);
+            }
+            return None;
+        }
+        if leader.as_ref().is_none_or(|known| known.term != status.term) {
+            tracing::info!(term = %status.term, "started coordinating repair as the leader");
+            telemetry::leads(true);
+            self.wake.notify_one();
+            let pace = &self.pace;
+            *leader = Some(LeaderState {
+                term: status.term,
+                liveness: Liveness::new(pace.clone(), self.env.now().0),
+                queue: TaskQueue::new(pace.repair_parallel),
+                surveyed: None,
+                held_back: BTreeSet::new(),
+            });
+        }
+        leader.as_mut().map(access)
+    }
+
+    /// Returns whether this node was the leader at the last call of [`Leadership::with_state`].
+    pub(crate) fn is_active(&self) -> bool {
+        self.lock().is_some()
+    }
+
+    /// Makes the scheduler run its next step immediately.
+    pub(crate) fn wake_scheduler(&self) {
+        self.wake.notify_one();
+    }
+
+    /// Completes when this node becomes the leader or [`Leadership::wake_scheduler`] is called.
+    pub(crate) fn woken(&self) -> Notified<'_> {
+        self.wake.notified()
+    }
+
+    /// Proposes `commands` in the background. The caller proposes a failed command again if it is still needed.
+    pub(crate) fn propose(&self, commands: Vec<Command>) {
+        for chunk in commands.chunks(COMMANDS_PER_ENTRY_MAX) {
+            let (replica, chunk) = (self.replica.clone(), chunk.to_vec());
+            self.env.spawn(Box::pin(async move {
+                for command in &chunk {
+                    tracing::info!(?command, "proposing a cluster state change");
+                }
+                match replica.propose_own_local(chunk).await {
+                    Ok(outcomes) => {
+                        for outcome in outcomes {
+                            if let Outcome::Rejected(why) = outcome {
+                                tracing::info!(reason = %why, "cluster state change was rejected");
+                            }
+                        }
+                    }
+                    Err(fault) => {
+                        tracing::debug!(code = %fault.code, error = %fault, "cannot propose a cluster state change")
+                    }
+                }
+            }));
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Option<LeaderState>> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
