@@ -224,7 +224,7 @@ fn observe(node: &Node) {
                 .set(offset as f64 / 1_000.0);
         }
     }
-    for volume in node.volume_statuses() {
+    for volume in node.volumes().statuses() {
         observe_volume(&volume);
     }
 }

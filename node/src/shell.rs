@@ -269,7 +269,7 @@ pub async fn run(config: Config) -> anyhow::Result<End> {
     let absent = opened.absent;
     node.watch(Arc::new(move || absent.clone()));
     for (volume, reason) in &opened.failed {
-        node.distrust(*volume, reason);
+        node.volumes().distrust(*volume, reason);
     }
     let signer = Arc::new(CertificateSigner::new(&credentials)?);
     let front = guard::start(&node, &config.name, (env.clone(), peer.clone()), keys.clone(), signer.clone());

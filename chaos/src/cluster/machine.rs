@@ -158,7 +158,7 @@ impl Running {
     /// what its last batch put or deleted was answered with an error, and may be found there or not.
     pub(crate) fn held(&self) -> BTreeMap<VolumeId, BTreeSet<ShardId>> {
         let held = |volume: &Arc<Volume>| (volume.id(), volume.store().list(None, usize::MAX).into_iter().collect());
-        let told = self.node.get().map(|node| node.own_volumes()).unwrap_or_default();
+        let told = self.node.get().map(|node| node.volumes().local_statuses()).unwrap_or_default();
         let sound = |volume: &&Arc<Volume>| {
             // Before there is a node nobody has written.
             let said = told.iter().find(|one| one.volume == volume.id()).map(|one| one.state);

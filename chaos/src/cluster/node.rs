@@ -91,7 +91,7 @@ impl Cluster {
         node.compress_with(keys());
         for volume in distrusted {
             self.sim.hit("volume distrusted that failed in an earlier life");
-            node.distrust(volume, "a write or sync failed in an earlier life");
+            node.volumes().distrust(volume, "a write or sync failed in an earlier life");
         }
         let (service, member) = (Arc::new(Front(Arc::clone(&node))), Arc::clone(&node));
         let (replica, trust) = (Box::new(move || member.replica()), Box::new(NoProvider));

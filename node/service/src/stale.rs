@@ -29,7 +29,11 @@ use std::{
     sync::{Mutex, MutexGuard, PoisonError},
 };
 
-use pacsvault_model::{ids::WallMillis, limits::RELOCATE_WINDOW_MILLIS, shard::ShardId};
+use pacsvault_model::{
+    ids::{VolumeId, WallMillis},
+    limits::RELOCATE_WINDOW_MILLIS,
+    shard::ShardId,
+};
 
 /// Most stale copies watched at once: 48 bytes each.
 pub const WATCHED_MAX: usize = 100_000;
@@ -41,6 +45,9 @@ struct Known {
     /// Being deleted.
     doomed: BTreeSet<ShardId>,
 }
+
+/// The watches of all volumes of a node, shared by the sweeper and the shard service.
+pub(crate) type StaleCopies = BTreeMap<VolumeId, Stale>;
 
 /// The watch over one volume. See the documentation of this module.
 #[derive(Debug, Default)]

@@ -38,11 +38,15 @@ use pacsvault_model::{
     shard::ShardId,
 };
 use pacsvault_ports::{
-    env::blocking,
-    peer::{Class, ErrorCode, Freshness, PeerExt, RequestError, ShardProof, Target, VerifyShards},
+    env::{SharedEnv, blocking},
+    peer::{Class, ErrorCode, Freshness, Peer, PeerExt, RequestError, ShardProof, Target, VerifyShards},
 };
 
-use crate::{Node, OwnVolume, stale::Stale};
+use crate::{
+    slots::ReplicaSlot,
+    stale::{Stale, StaleCopies},
+    volumes::{LocalVolumes, OwnVolume},
+};
 
 /// Shards judged per round: one page of the inventory, so that a sweep never holds a volume for long.
 const PAGE_SHARDS: usize = 1_000;
@@ -108,15 +112,34 @@ fn stale(shard: ShardId, on: VolumeId, sealed: &CommittedVersion, layout: &Layou
     keeps.then_some(authority)
 }
 
-impl Node {
+/// Deletes the shards that are no longer needed from the volumes of this node.
+pub struct Sweeper {
+    env: SharedEnv,
+    peer: Arc<dyn Peer>,
+    replica: Arc<ReplicaSlot>,
+    volumes: Arc<LocalVolumes>,
+    stale: Arc<StaleCopies>,
+}
+
+impl Sweeper {
+    pub(crate) fn new(
+        env: SharedEnv,
+        peer: Arc<dyn Peer>,
+        replica: Arc<ReplicaSlot>,
+        volumes: Arc<LocalVolumes>,
+        stale: Arc<StaleCopies>,
+    ) -> Self {
+        Self { env, peer, replica, volumes, stale }
+    }
+
     /// Sweeps all volumes every `every`, for ever; sooner when a pass found stale copies, so that a drained volume, or one that
     /// shards were moved away from, has room soon.
-    pub async fn run_sweeper(self: Arc<Self>, every: Duration) {
+    pub(crate) async fn run(&self, every: Duration) {
         let (mut pause, mut purges) = (every, 0);
         loop {
             purges = self.rest(pause, purges).await;
             let mut freed = 0;
-            for own in self.volumes.values() {
+            for (_, own) in self.volumes.iter() {
                 match self.sweep(own).await {
                     Ok(0) => {}
                     Ok(count) => {
@@ -137,7 +160,7 @@ impl Node {
         loop {
             self.env.sleep(pause.min(LOOK_EVERY)).await;
             pause = pause.saturating_sub(LOOK_EVERY);
-            let state = self.replica().and_then(|replica| state::state(replica.view().as_ref()).ok());
+            let state = self.replica.get().and_then(|replica| state::state(replica.view().as_ref()).ok());
             let now = state.map_or(purges, |state| state.purges);
             if pause.is_zero() || now != purges {
                 return now;
@@ -147,7 +170,7 @@ impl Node {
 
     /// Whether `volume` has this shard of the stripe with this root.
     async fn is_proven(&self, shard: ShardId, (volume, root): (VolumeId, Digest)) -> bool {
-        let layout = self.replica().and_then(|replica| replica.layout());
+        let layout = self.replica.get().and_then(|replica| replica.layout());
         let Some(node) = layout.as_ref().and_then(|layout| layout.node_of(volume)) else { return false };
         let target = Target { address: node.address.clone(), name: Some(node.name.clone()) };
         let proofs = self.peer.ask(&target, VerifyShards { volume, shards: vec![shard] }, PROVEN_WITHIN).await;
@@ -169,7 +192,7 @@ impl Node {
     }
 
     async fn sweep_page(&self, own: &OwnVolume, stale: &Stale, page: Vec<ShardId>) -> Result<u64, RequestError> {
-        let (replica, id) = (self.member()?, own.volume.id());
+        let (replica, id) = (self.replica.require()?, own.volume.id());
         stale.watch(&page);
         // The inventory page was read before this index was confirmed: whatever it lists was judged by a later catalog.
         let read = replica.wait(Freshness::Linearizable).await?;

@@ -1,12 +1,14 @@
-//! What a volume's scrub remembers: how far it is, and when which shards were verified. Pure; kept as a note of the volume.
+//! Records the position of a volume's scrub and the time at which each shard was verified. The record is stored as a
+//! note on the volume. This module performs no I/O.
 //!
-//! **How.** Shards are verified in the order of their ids. A pass keeps marks: from this id on, up to the next mark, shards
-//! were verified at this time or later. Two passes are kept, the present one and what is known from before, so that every
-//! shard's last verification is known to within the distance of two marks, in a few KiB for any number of shards.
+//! Shards are verified in ID order. A pass stores marks, each of which states that the shards from its ID up to the
+//! next mark were verified at its time or later. The current pass and the earlier history are both kept. The last
+//! verification of every shard is therefore known to within the interval between two marks, in a few KiB for any
+//! number of shards.
 //!
-//! **Invariants.** A shard is never said to be verified later than it was, nor than it was written. What came to the volume
-//! behind the cursor counts as verified with its neighbours, before it was written, which is too old rather than too young.
-//! A note that cannot be read is no note: the scrub begins anew, and what was there counts as never verified.
+//! **Invariants.** The recorded time of a shard is never later than the time at which it was last verified or
+//! written. A shard that is written behind the cursor takes the time of its neighbors, which overestimates its age.
+//! An unreadable note is treated as absent: the scrub restarts, and the existing shards count as never verified.
 
 use std::time::Duration;
 

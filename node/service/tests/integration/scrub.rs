@@ -1,4 +1,4 @@
-//! Upkeep of a volume from end to end: a real catalog, a real volume on a disk in memory, and time that the test moves.
+//! Maintenance of a volume from end to end: a real catalog, a real volume on a disk in memory, and time that the test moves.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use std::{
@@ -28,7 +28,7 @@ use pacsvault_ports::{
     env::{Env, Job, MonoTime},
     peer::{ErrorCode, GetShard, Principal, Reply, Request, Service, ShardProof, VerifyShards},
 };
-use pacsvault_repair::{Trusted, Upkeep, UpkeepParts, scrub_note::History};
+use pacsvault_repair::maintenance::{Maintenance, MaintenanceParts, Trusted, scrub_history::History};
 use pacsvault_runtime::TokioEnv;
 use pacsvault_service::{Founding, Front, Membership, OwnVolume};
 use pacsvault_simdisk::SimDisk;
@@ -217,8 +217,8 @@ impl Bench {
         Self { env, disk, replica, volume, trust: Arc::default() }
     }
 
-    fn upkeep(&self, scrub_within: Duration) -> Arc<Upkeep> {
-        Upkeep::new(UpkeepParts {
+    fn maintenance(&self, scrub_within: Duration) -> Arc<Maintenance> {
+        Maintenance::new(MaintenanceParts {
             env: self.env.clone(),
             replica: self.replica.clone(),
             volumes: BTreeMap::from([(volume(0), self.volume.clone())]),
@@ -246,9 +246,9 @@ impl Bench {
     }
 
     /// Time passes while clients ask all the time.
-    async fn pass_busy(&self, upkeep: &Upkeep, seconds: u64) {
+    async fn pass_busy(&self, maintenance: &Maintenance, seconds: u64) {
         for _ in 0..2 * seconds {
-            upkeep.client_asks();
+            maintenance.record_client_request();
             self.env.pass(Duration::from_millis(500)).await;
         }
     }
@@ -261,23 +261,23 @@ fn total(age: &ScrubAge) -> u64 {
 #[tokio::test]
 async fn rot_is_found_and_told_to_the_log_within_one_pass() {
     let bench = Bench::with(20, START).await;
-    let upkeep = bench.upkeep(Duration::from_secs(14 * 24 * 3600));
+    let maintenance = bench.maintenance(Duration::from_secs(14 * 24 * 3600));
     assert!(bench.disk.flip(&bench.segment(), 8192 + 5000, 3));
-    upkeep.start();
+    maintenance.start();
     bench.env.pass(Duration::from_secs(40)).await;
     let bits: Vec<u32> = (1..=20).map(|number| persisted(&bench.replica, number)).collect();
     assert_eq!(bits.iter().filter(|bits| **bits != ALL).collect::<Vec<_>>(), [&(ALL & !1)], "{bits:?}");
-    let age = upkeep.scrub_age(volume(0));
+    let age = maintenance.scrub_age(volume(0));
     assert_eq!((age.damaged, age.verified, total(&age), age.histogram[0]), (1, 20, 20, 20));
     // It is not told again, and a volume that is done rests.
     bench.env.pass(Duration::from_secs(3600)).await;
-    assert_eq!((upkeep.scrub_age(volume(0)).damaged, upkeep.scrub_age(volume(0)).verified), (1, 20));
-    upkeep.scrub_now(None).unwrap();
-    assert!(upkeep.scrub_age(volume(0)).hurried);
+    assert_eq!((maintenance.scrub_age(volume(0)).damaged, maintenance.scrub_age(volume(0)).verified), (1, 20));
+    maintenance.scrub_now(None).unwrap();
+    assert!(maintenance.scrub_age(volume(0)).hurried);
     bench.env.pass(Duration::from_secs(10)).await;
-    let age = upkeep.scrub_age(volume(0));
+    let age = maintenance.scrub_age(volume(0));
     assert_eq!((age.damaged, age.verified, age.hurried), (1, 40, false));
-    assert!(upkeep.scrub_now(Some(volume(1))).is_err(), "not here");
+    assert!(maintenance.scrub_now(Some(volume(1))).is_err(), "not here");
 }
 
 #[tokio::test]
@@ -289,19 +289,19 @@ async fn a_sound_shard_of_another_stripe_is_damage() {
     sealed(&bench.replica, 3);
     // Nobody knows this one: it proves only itself.
     hold(&bench.volume, 4).await;
-    let upkeep = bench.upkeep(Duration::from_secs(14 * 24 * 3600));
-    upkeep.start();
+    let maintenance = bench.maintenance(Duration::from_secs(14 * 24 * 3600));
+    maintenance.start();
     bench.env.pass(Duration::from_secs(20)).await;
     assert_eq!((persisted(&bench.replica, 2), persisted(&bench.replica, 3)), (ALL, ALL & !1));
-    assert_eq!((upkeep.scrub_age(volume(0)).damaged, upkeep.scrub_age(volume(0)).verified), (1, 4));
+    assert_eq!((maintenance.scrub_age(volume(0)).damaged, maintenance.scrub_age(volume(0)).verified), (1, 4));
 }
 
 #[tokio::test]
 async fn a_shard_that_the_catalog_counts_and_the_volume_lacks_is_reported() {
     let bench = Bench::with(3, START).await;
     sealed(&bench.replica, 4);
-    let upkeep = bench.upkeep(Duration::from_secs(14 * 24 * 3600));
-    upkeep.start();
+    let maintenance = bench.maintenance(Duration::from_secs(14 * 24 * 3600));
+    maintenance.start();
     bench.env.pass(Duration::from_secs(1)).await;
     let bits: Vec<u32> = (1..=4).map(|number| persisted(&bench.replica, number)).collect();
     assert_eq!(bits, [ALL, ALL, ALL, ALL & !1]);
@@ -321,7 +321,7 @@ async fn a_shard_that_the_catalog_counts_and_the_volume_lacks_is_reported() {
     let shards = [1, 2].map(first_shard).to_vec();
     assert_eq!(bench.volume.delete(shards, pacsvault_model::ids::LogIndex(1)).await.unwrap(), 2);
     bench.env.pass(Duration::from_secs(3600)).await;
-    assert_eq!((persisted(&bench.replica, 1), upkeep.scrub_age(volume(0)).damaged), (ALL, 1));
+    assert_eq!((persisted(&bench.replica, 1), maintenance.scrub_age(volume(0)).damaged), (ALL, 1));
     // A volume that has failed says nothing any more.
     sealed(&bench.replica, 5);
     bench.trust.0.store(true, Ordering::Relaxed);
@@ -336,7 +336,7 @@ async fn on_volumes_of_others_nothing_is_reported() {
     sealed(&bench.replica, 1);
     sealed(&bench.replica, 2);
     assert!(bench.disk.flip(&bench.segment(), 8192 + 5000, 3));
-    bench.upkeep(Duration::from_secs(14 * 24 * 3600)).start();
+    bench.maintenance(Duration::from_secs(14 * 24 * 3600)).start();
     bench.env.pass(Duration::from_secs(60)).await;
     assert_eq!((persisted(&bench.replica, 1), persisted(&bench.replica, 2)), (ALL, ALL));
 }
@@ -350,10 +350,10 @@ async fn a_volume_that_failed_is_tried_and_compared_when_an_operator_lets_it_bac
     sealed(&bench.replica, 4);
     let fence = Command::SetVolumeState { volume: volume(0), state: VolumeState::Fenced };
     bench.replica.apply(START, vec![fence]);
-    let upkeep = bench.upkeep(Duration::from_secs(14 * 24 * 3600));
-    upkeep.start();
+    let maintenance = bench.maintenance(Duration::from_secs(14 * 24 * 3600));
+    maintenance.start();
     bench.env.pass(Duration::from_secs(60)).await;
-    assert!(!upkeep.compared(volume(0)) && !bench.trust.trusted(volume(0)), "nobody asked for it");
+    assert!(!maintenance.is_reconciled(volume(0)) && !bench.trust.trusted(volume(0)), "nobody asked for it");
     bench.replica.apply(START, vec![Command::UnfenceVolume { volume: volume(0) }]);
     // Not while it cannot be written.
     bench.disk.set_lack(Some(pacsvault_simdisk::Lack::Descriptors));
@@ -361,7 +361,7 @@ async fn a_volume_that_failed_is_tried_and_compared_when_an_operator_lets_it_bac
     assert!(!bench.trust.trusted(volume(0)));
     bench.disk.set_lack(None);
     bench.env.pass(Duration::from_secs(20)).await;
-    assert!(upkeep.compared(volume(0)) && bench.trust.trusted(volume(0)));
+    assert!(maintenance.is_reconciled(volume(0)) && bench.trust.trusted(volume(0)));
     assert!(!bench.disk.names().unwrap().contains(&"volume.poisoned".to_owned()));
     assert_eq!((persisted(&bench.replica, 3), persisted(&bench.replica, 4)), (ALL, ALL & !1), "what it lacks is told");
 }
@@ -369,19 +369,19 @@ async fn a_volume_that_failed_is_tried_and_compared_when_an_operator_lets_it_bac
 #[tokio::test]
 async fn a_busy_volume_is_scrubbed_in_time_and_no_faster_and_goes_on_after_a_restart() {
     let bench = Bench::with(20, START).await;
-    let upkeep = bench.upkeep(Duration::from_secs(1000));
-    upkeep.start();
-    bench.pass_busy(&upkeep, 400).await;
-    let done = upkeep.scrub_age(volume(0)).verified;
+    let maintenance = bench.maintenance(Duration::from_secs(1000));
+    maintenance.start();
+    bench.pass_busy(&maintenance, 400).await;
+    let done = maintenance.scrub_age(volume(0)).verified;
     assert!((9..=12).contains(&done), "half of the time to be kept has passed, {done} of 20 are done");
     let known = bench.note().await.unwrap();
     assert!(known.verified_at(first_shard(1)).is_some() && known.cursor().is_some());
 
     let bench = bench.restarted();
-    let upkeep = bench.upkeep(Duration::from_secs(1000));
-    upkeep.start();
-    bench.pass_busy(&upkeep, 401).await;
-    let rest = upkeep.scrub_age(volume(0)).verified;
+    let maintenance = bench.maintenance(Duration::from_secs(1000));
+    maintenance.start();
+    bench.pass_busy(&maintenance, 401).await;
+    let rest = maintenance.scrub_age(volume(0)).verified;
     assert!((20 - done..=22 - done).contains(&rest), "{done} before, {rest} after");
     let known = bench.note().await.unwrap();
     assert!(known.present().unwrap().complete, "within four fifths of the deadline");
@@ -393,20 +393,20 @@ async fn a_busy_volume_is_scrubbed_in_time_and_no_faster_and_goes_on_after_a_res
 #[tokio::test]
 async fn without_a_note_everything_old_counts_as_never_verified_until_it_is() {
     let bench = Bench::with(10, START + 10 * DAY).await;
-    let upkeep = bench.upkeep(Duration::from_secs(14 * 24 * 3600));
-    upkeep.start();
-    bench.pass_busy(&upkeep, 40).await;
-    let age = upkeep.scrub_age(volume(0));
+    let maintenance = bench.maintenance(Duration::from_secs(14 * 24 * 3600));
+    maintenance.start();
+    bench.pass_busy(&maintenance, 40).await;
+    let age = maintenance.scrub_age(volume(0));
     assert_eq!((age.histogram[6], age.oldest), (10, Some(WallMillis(START))));
     bench.env.pass(Duration::from_secs(60)).await;
-    let age = upkeep.scrub_age(volume(0));
+    let age = maintenance.scrub_age(volume(0));
     assert_eq!((age.histogram[0], age.verified), (10, 10));
     assert!(age.oldest >= Some(WallMillis(START + 10 * DAY)));
     // Days later they are older; the next pass makes them young again.
     bench.env.pass(Duration::from_secs(10 * 24 * 3600)).await;
-    assert_eq!(upkeep.scrub_age(volume(0)).histogram[4], 10);
+    assert_eq!(maintenance.scrub_age(volume(0)).histogram[4], 10);
     bench.env.pass(Duration::from_secs(2 * 24 * 3600)).await;
-    let age = upkeep.scrub_age(volume(0));
+    let age = maintenance.scrub_age(volume(0));
     assert_eq!((age.histogram[0], age.verified), (10, 20));
 }
 
@@ -414,8 +414,8 @@ async fn without_a_note_everything_old_counts_as_never_verified_until_it_is() {
 async fn dead_bytes_are_compacted_away() {
     let bench = Bench::with(600, START).await;
     let before = bench.volume.status();
-    let upkeep = bench.upkeep(Duration::from_secs(14 * 24 * 3600));
-    upkeep.start();
+    let maintenance = bench.maintenance(Duration::from_secs(14 * 24 * 3600));
+    maintenance.start();
     let dead: Vec<ShardId> = (1..=600).filter(|number| number % 4 != 0).map(first_shard).collect();
     for number in (1..=600).filter(|number| number % 4 != 0) {
         let key = catalog::key(&format!("main/1.2/1.3/1.{number}"));
@@ -427,7 +427,7 @@ async fn dead_bytes_are_compacted_away() {
     let after = bench.volume.status();
     assert_eq!((after.shards, after.used_bytes), (150, deleted.used_bytes));
     assert!(after.free_bytes > before.free_bytes, "{before:?} {deleted:?} {after:?}");
-    let proof = pacsvault_repair::damage::proof(&bench.volume, first_shard(4)).await.unwrap();
+    let proof = pacsvault_repair::maintenance::damage::proof(&bench.volume, first_shard(4)).await.unwrap();
     assert_eq!(proof, ShardProof::Sound(shards(4).0));
 }
 
@@ -469,7 +469,7 @@ async fn a_read_that_meets_damage_reports_it_and_proofs_tell_what_is_there() {
     assert!(matches!(proofs[0], ShardProof::Damaged(_)), "{proofs:?}");
     assert!(matches!(proofs[1..], [ShardProof::Sound(root), ShardProof::Missing(_)] if root == self::shards(2).0));
     bed.ask(Request::ScrubNow(None)).await.unwrap();
-    until(|| bed.node.volume_statuses()[0].scrub.verified >= 2).await;
+    until(|| bed.node.volumes().statuses()[0].scrub.verified >= 2).await;
     assert_eq!(bed.ask(Request::ScrubNow(Some(volume(1)))).await.unwrap_err().code, ErrorCode::UnknownVolume);
 }
 
@@ -489,7 +489,7 @@ async fn a_crash_at_any_point_of_upkeep_only_costs_work() {
                 panic!("the power fails at {name}");
             }
         });
-        bench.upkeep(Duration::from_secs(14 * 24 * 3600)).start();
+        bench.maintenance(Duration::from_secs(14 * 24 * 3600)).start();
         bench.env.pass(Duration::from_secs(10)).await;
         drop(trap);
         assert!(fired.load(Ordering::SeqCst), "{tag} is passed");
@@ -497,12 +497,12 @@ async fn a_crash_at_any_point_of_upkeep_only_costs_work() {
         let env = Moved::at(bench.env.wall().0);
         bench.disk = Arc::new(bench.disk.crash(3));
         (bench.volume, bench.env) = (opened(&bench.disk, 78, env.clone()), env);
-        let upkeep = bench.upkeep(Duration::from_secs(14 * 24 * 3600));
-        upkeep.start();
-        upkeep.scrub_now(None).unwrap();
+        let maintenance = bench.maintenance(Duration::from_secs(14 * 24 * 3600));
+        maintenance.start();
+        maintenance.scrub_now(None).unwrap();
         bench.env.pass(Duration::from_secs(60)).await;
         let bits: Vec<u32> = (1..=6).map(|number| persisted(&bench.replica, number)).collect();
         assert_eq!(bits, [ALL & !1, ALL, ALL, ALL, ALL, ALL & !1], "{tag}");
-        assert_eq!(total(&upkeep.scrub_age(volume(0))), 5, "{tag}");
+        assert_eq!(total(&maintenance.scrub_age(volume(0))), 5, "{tag}");
     }
 }

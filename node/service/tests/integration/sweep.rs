@@ -96,28 +96,28 @@ async fn only_what_can_never_be_read_again_is_swept_and_only_by_catalog_time() {
     }
     sealed_as(&replica, "main/1.2/1.3/1.4", kept);
     sealed_as(&replica, "main/1.2/1.3/1.5", deleted);
-    assert_eq!(bed.node.sweep(&own).await, Ok(0), "all may still be wanted");
+    assert_eq!(bed.node.sweeper().sweep(&own).await, Ok(0), "all may still be wanted");
 
     let key = key("main/1.2/1.3/1.5");
     let gone = replica.apply(START, vec![Command::Delete { key, version: None }]);
     assert!(!matches!(gone[0], Outcome::Rejected(_)), "{gone:?}");
-    assert_eq!(bed.node.sweep(&own).await, Ok(1), "a deleted one goes at once, by its tombstone");
+    assert_eq!(bed.node.sweeper().sweep(&own).await, Ok(1), "a deleted one goes at once, by its tombstone");
     assert_eq!(held(&own).await, BTreeSet::from([orphan, kept, future]));
 
     // Whatever the clocks of nodes say: only the time of applied entries counts, and at the edge it could still be sealed.
     replica.apply(START + WRITE_WINDOW_MILLIS, Vec::new());
-    assert_eq!(bed.node.sweep(&own).await, Ok(0));
+    assert_eq!(bed.node.sweeper().sweep(&own).await, Ok(0));
     // Nor while the only voter misses somebody: it may have been set back to before the seal.
     let state = |state| vec![Command::SetNodeState { node: NodeId(5), state }];
     replica.apply(START + WRITE_WINDOW_MILLIS + 1, state(NodeState::Down));
-    assert_eq!(bed.node.sweep(&own).await, Ok(0));
+    assert_eq!(bed.node.sweeper().sweep(&own).await, Ok(0));
     replica.apply(START + WRITE_WINDOW_MILLIS + 1, state(NodeState::Up));
-    assert_eq!(bed.node.sweep(&own).await, Ok(1));
+    assert_eq!(bed.node.sweeper().sweep(&own).await, Ok(1));
     assert_eq!(held(&own).await, BTreeSet::from([kept, future]));
 
     // Long after, the sealed one stays, and what was swept cannot be sealed any more.
     replica.apply(START + 50 * WRITE_WINDOW_MILLIS, Vec::new());
-    assert_eq!(bed.node.sweep(&own).await, Ok(0));
+    assert_eq!(bed.node.sweeper().sweep(&own).await, Ok(0));
     assert_eq!(held(&own).await, BTreeSet::from([kept, future]));
     let late = Command::Commit(Box::new(seal("main/1.2/1.3/1.6", "late", orphan)));
     let late = replica.apply(START + 50 * WRITE_WINDOW_MILLIS, vec![late]);
@@ -132,7 +132,7 @@ async fn what_is_staged_is_kept_beyond_its_window() {
     replica.apply(START, catalog::upgrade());
     replica.apply(START, vec![catalog::stage("main/1.2/1.3/1.4", instance(START, 1))]);
     replica.apply(START + 2 * WRITE_WINDOW_MILLIS, Vec::new());
-    assert_eq!(bed.node.sweep(&own).await, Ok(0));
+    assert_eq!(bed.node.sweeper().sweep(&own).await, Ok(0));
 }
 
 #[tokio::test]
@@ -142,7 +142,7 @@ async fn a_volume_that_the_catalog_gives_to_another_node_is_never_swept() {
     let orphan = instance(START, 1);
     hold(&own, orphan).await;
     replica.apply(START + 2 * WRITE_WINDOW_MILLIS, Vec::new());
-    assert_eq!(bed.node.sweep(&own).await.unwrap_err().code, ErrorCode::UnknownVolume);
+    assert_eq!(bed.node.sweeper().sweep(&own).await.unwrap_err().code, ErrorCode::UnknownVolume);
     assert_eq!(held(&own).await, BTreeSet::from([orphan]));
 }
 
@@ -167,19 +167,19 @@ async fn a_volume_that_failed_in_an_earlier_life_takes_nothing_and_is_fenced() {
     // No cluster yet: the volume is refused from the first moment, and fenced as soon as there is a log to say so to.
     let replica = Fake::new(1, catalog::Replica::new());
     let bed = Bed::new(&replica, &Arc::default(), &[], vec![own.clone()]);
-    bed.node.distrust(volume(0), "it failed in an earlier life");
+    bed.node.volumes().distrust(volume(0), "it failed in an earlier life");
     let refused = put(&bed, volume(0), instance(START, 1)).await.unwrap_err();
     assert_eq!((refused.class, refused.code), (Class::Retry, ErrorCode::VolumeReadOnly));
     assert!(held(&own).await.is_empty());
-    assert_eq!(bed.node.volume_statuses()[0].state, VolumeState::Fenced);
+    assert_eq!(bed.node.volumes().statuses()[0].state, VolumeState::Fenced);
 
     bed.ask(Request::InitCluster(InitCluster { profiles: vec![catalog::profile()], asked_at: None })).await.unwrap();
     until(|| replica.layout().is_some_and(|layout| layout.volumes[&volume(0)].state == VolumeState::Fenced)).await;
     assert_eq!(put(&bed, volume(0), instance(START, 1)).await.unwrap_err().code, ErrorCode::VolumeReadOnly);
     // People hear why; the leader nothing by which it would fence the volume as soon as an operator lets it back.
-    let told = bed.node.volume_statuses().remove(0);
+    let told = bed.node.volumes().statuses().remove(0);
     assert_eq!((told.state, told.reason.as_str()), (VolumeState::Fenced, "it failed in an earlier life"));
-    assert_eq!(bed.node.own_volumes()[0].state, VolumeState::Away);
+    assert_eq!(bed.node.volumes().local_statuses()[0].state, VolumeState::Away);
 }
 
 /// The first shard of `instance` from one holder to another.
@@ -210,11 +210,11 @@ async fn left_behind(own: &OwnVolume) -> (Arc<Fake>, Bed, WriteId) {
 /// Sweeps now, and again when nobody can adopt a copy any more that was stale now; what the second sweep freed.
 async fn swept_at(replica: &Fake, bed: &Bed, own: &OwnVolume, time: u64) -> u64 {
     replica.apply(time, Vec::new());
-    assert_eq!(bed.node.sweep(own).await, Ok(0), "at first sight nothing goes");
+    assert_eq!(bed.node.sweeper().sweep(own).await, Ok(0), "at first sight nothing goes");
     replica.apply(time + RELOCATE_WINDOW_MILLIS, Vec::new());
-    assert_eq!(bed.node.sweep(own).await, Ok(0), "a relocation that names it may still be applied");
+    assert_eq!(bed.node.sweeper().sweep(own).await, Ok(0), "a relocation that names it may still be applied");
     replica.apply(time + RELOCATE_WINDOW_MILLIS + 1, Vec::new());
-    bed.node.sweep(own).await.unwrap()
+    bed.node.sweeper().sweep(own).await.unwrap()
 }
 
 #[tokio::test]
@@ -236,7 +236,7 @@ async fn a_copy_of_what_is_held_is_not_swept_on_a_nodes_word_that_it_has_moved()
     applied(&replica, START, Govern::Hold("main".parse().unwrap(), "case".into(), Bytes::new()).into());
     assert_eq!(swept_at(&replica, &bed, &own, START).await, 0);
     applied(&replica, START, Govern::Release("main".parse().unwrap(), "case".into()).into());
-    assert_eq!(bed.node.sweep(&own).await, Ok(1));
+    assert_eq!(bed.node.sweeper().sweep(&own).await, Ok(1));
 }
 
 #[tokio::test]
@@ -272,14 +272,14 @@ async fn a_copy_left_behind_is_kept_while_its_stripe_may_need_it() {
 async fn a_copy_that_somebody_is_about_to_adopt_is_not_swept_however_long_that_takes() {
     let own = own_volume();
     let (replica, bed, moved) = left_behind(&own).await;
-    assert_eq!(bed.node.sweep(&own).await, Ok(0));
+    assert_eq!(bed.node.sweeper().sweep(&own).await, Ok(0));
     // Long after: a mover has read catalog time, and asks for the copy to be durable. Its relocation is still under way.
     let now = START + 10 * RELOCATE_WINDOW_MILLIS;
     replica.apply(now, Vec::new());
     put_for(&bed, volume(0), moved, true).await.unwrap();
-    assert_eq!(bed.node.sweep(&own).await, Ok(0));
+    assert_eq!(bed.node.sweeper().sweep(&own).await, Ok(0));
     replica.apply(now + RELOCATE_WINDOW_MILLIS, Vec::new());
-    assert_eq!(bed.node.sweep(&own).await, Ok(0));
+    assert_eq!(bed.node.sweeper().sweep(&own).await, Ok(0));
     let mut adopt = relocate(moved, spare(0), ALL, volume(0));
     if let Command::Relocate(relocate) = &mut adopt {
         relocate.not_after = WallMillis(now + RELOCATE_WINDOW_MILLIS);
@@ -307,7 +307,7 @@ async fn straggled(own: &OwnVolume, persisted: u32) -> (Arc<Fake>, Bed, WriteId)
     let (replica, bed) = member_of(Fake::new(1, catalog::Replica::with_cluster()), 1, own).await;
     let straggler = instance(START, 1);
     hold(own, straggler).await;
-    assert_eq!(bed.node.sweep(own).await, Ok(0), "it may still be sealed here");
+    assert_eq!(bed.node.sweeper().sweep(own).await, Ok(0), "it may still be sealed here");
     let mut elsewhere = seal("main/1.2/1.3/1.4", "abcd", straggler);
     applied(&replica, START, Command::AddVolume { node: NodeId(1), volume: spare(0), capacity_bytes: 1 << 40 });
     elsewhere.stripes[0].placement[0] = spare(0);

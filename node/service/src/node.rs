@@ -1,0 +1,161 @@
+//! Assembles the components of a node, and provides the interface through which the server process and the simulator
+//! configure and start them.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
+
+use pacsvault_consensus::Replica;
+use pacsvault_keys::Keys;
+use pacsvault_model::{health::Pace, ids::VolumeId, policy::Policy};
+use pacsvault_ports::{
+    env::SharedEnv,
+    peer::{Peer, RequestError, Search, Warning},
+};
+
+use crate::{
+    identity::MemberIdentity,
+    launcher::{Launcher, ReplicaStarter},
+    membership::{MembershipManager, Registrar, Registry},
+    queries::CatalogService,
+    shards::ShardService,
+    slots::{RepairSlot, ReplicaSlot},
+    stale::{Stale, StaleCopies},
+    status::{StatusReporter, WarningSource},
+    sweep::Sweeper,
+    volumes::{LocalVolumes, OwnVolume},
+};
+
+/// One node. Create it with [`Node::new`], and then run [`Node::run`] and [`Node::run_sweeper`] as tasks.
+pub struct Node {
+    pub(crate) identity: Arc<MemberIdentity>,
+    pub(crate) peer: Arc<dyn Peer>,
+    volumes: Arc<LocalVolumes>,
+    pub(crate) replica: Arc<ReplicaSlot>,
+    pub(crate) repair: Arc<RepairSlot>,
+    launcher: Arc<Launcher>,
+    pub(crate) membership: Arc<MembershipManager>,
+    pub(crate) shards: ShardService,
+    pub(crate) catalog: CatalogService,
+    pub(crate) status: StatusReporter,
+    sweeper: Sweeper,
+}
+
+impl Node {
+    /// Creates the components of a node without starting them.
+    pub fn new(
+        identity: MemberIdentity,
+        env: SharedEnv,
+        peer: Arc<dyn Peer>,
+        registry: Arc<dyn Registry>,
+        starter: Arc<dyn ReplicaStarter>,
+        volumes: BTreeMap<VolumeId, OwnVolume>,
+        pace: Pace,
+    ) -> Arc<Self> {
+        let identity = Arc::new(identity);
+        let replica = Arc::new(ReplicaSlot::new(identity.name.clone()));
+        let repair = Arc::new(RepairSlot::new(replica.clone()));
+        let stale: Arc<StaleCopies> = Arc::new(volumes.keys().map(|id| (*id, Stale::default())).collect());
+        let volumes = Arc::new(LocalVolumes::new(env.clone(), replica.clone(), repair.clone(), volumes));
+        let launcher = Arc::new(Launcher {
+            identity: identity.clone(),
+            env: env.clone(),
+            peer: peer.clone(),
+            starter,
+            pace,
+            volumes: volumes.clone(),
+            replica: replica.clone(),
+            repair: repair.clone(),
+            keys: OnceLock::new(),
+        });
+        let registrar =
+            Arc::new(Registrar::new(identity.clone(), env.clone(), peer.clone(), replica.clone(), volumes.clone()));
+        let membership = Arc::new(MembershipManager::new(
+            identity.clone(),
+            env.clone(),
+            peer.clone(),
+            registry,
+            replica.clone(),
+            launcher.clone(),
+            registrar,
+        ));
+        let shards =
+            ShardService::new(identity.name.clone(), env.clone(), volumes.clone(), stale.clone(), repair.clone());
+        let catalog = CatalogService::new(identity.name.clone(), env.clone(), replica.clone());
+        let status =
+            StatusReporter::new(identity.clone(), replica.clone(), repair.clone(), volumes.clone(), membership.clone());
+        let sweeper = Sweeper::new(env, peer.clone(), replica.clone(), volumes.clone(), stale);
+        Arc::new(Self {
+            identity,
+            peer,
+            volumes,
+            replica,
+            repair,
+            launcher,
+            membership,
+            shards,
+            catalog,
+            status,
+            sweeper,
+        })
+    }
+
+    /// Sets the index that serves searches. Only the first call has an effect.
+    pub fn search_with(&self, search: Arc<dyn Search>) {
+        self.catalog.set_search(search);
+    }
+
+    /// Sets the initial policy of a cluster that this node initializes. Only the first call has an effect.
+    pub fn found_with(&self, policy: Policy) {
+        self.membership.set_first_policy(policy);
+    }
+
+    /// Sets the keys with which the leader compresses content for the cold tier. Only the first call has an effect, and
+    /// only before the replica starts.
+    pub fn compress_with(&self, keys: Arc<Keys>) {
+        let _ = self.launcher.keys.set(keys);
+    }
+
+    /// Adds a source to [`Node::warnings`].
+    pub fn watch(&self, source: WarningSource) {
+        self.status.watch(source);
+    }
+
+    /// Returns to the cluster, joins it, or waits for its initialization. Completes when the node is a member and is
+    /// registered with its current address and volumes.
+    pub async fn run(self: Arc<Self>) -> Result<(), RequestError> {
+        self.membership.run().await
+    }
+
+    /// Collects garbage on all volumes at intervals of at most `every`, until the node stops.
+    pub async fn run_sweeper(self: Arc<Self>, every: Duration) {
+        self.sweeper.run(every).await;
+    }
+
+    /// Returns the conditions that currently require an operator's attention.
+    pub fn warnings(&self) -> Vec<Warning> {
+        self.status.warnings()
+    }
+
+    /// Returns whether this node belongs to a cluster, even if its stores are still being opened.
+    pub fn is_member(&self) -> bool {
+        self.membership.is_member()
+    }
+
+    /// Returns the catalog replica, once this node is a member.
+    pub fn replica(&self) -> Option<Arc<dyn Replica>> {
+        self.replica.get()
+    }
+
+    /// Returns the volumes of this node.
+    pub fn volumes(&self) -> &Arc<LocalVolumes> {
+        &self.volumes
+    }
+
+    /// Returns the garbage collector.
+    pub fn sweeper(&self) -> &Sweeper {
+        &self.sweeper
+    }
+}
