@@ -6,6 +6,7 @@
 
 pub mod config;
 pub mod console;
+pub mod credentials;
 pub mod descriptors;
 mod guard;
 pub mod identity;

@@ -12,7 +12,7 @@ use clap::{Args, Parser, Subcommand};
 use pacsvault_model::ids::NodeName;
 use pacsvault_node::{
     config::{Config, parse_span},
-    may_stop, recover_catalog, rescue,
+    credentials, may_stop, recover_catalog, rescue,
     room::Room,
     shell::{self, End},
     threads, volumes,
@@ -172,7 +172,7 @@ fn code_of(error: &anyhow::Error) -> Option<ErrorCode> {
 fn start(arguments: &Arguments, repeats: log::Repeats) -> anyhow::Result<()> {
     let config = Config::load(&arguments.config)?;
     if arguments.check {
-        let credentials = shell::credentials(&config)?;
+        let credentials = credentials::load(&config)?;
         shell::check_network(&config)?;
         volumes::check(&config, credentials.cluster())?;
         let keys = shell::keys(&config, credentials.cluster())?;
@@ -191,7 +191,7 @@ fn start(arguments: &Arguments, repeats: log::Repeats) -> anyhow::Result<()> {
         return Ok(());
     }
     if let Some(path) = &arguments.forget_volume {
-        let volume = volumes::forget(&config, shell::credentials(&config)?.cluster(), path)?;
+        let volume = volumes::forget(&config, credentials::load(&config)?.cluster(), path)?;
         println!(
             "Removed volume {volume} from this node's records. If {} is still configured, the next start creates a \
              new volume there.",

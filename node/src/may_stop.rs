@@ -6,14 +6,14 @@ use anyhow::Context;
 use pacsvault_ports::peer::Target;
 use pacsvault_transport::TonicPeer;
 
-use crate::{config::Config, shell};
+use crate::{config::Config, credentials};
 
 /// Returns when the cluster lets this node go.
 ///
 /// # Errors
 /// It did not within `wait`: the reason. Whoever stops nodes then decides alone; nothing is held.
 pub async fn ask(config: &Config, wait: Duration) -> anyhow::Result<()> {
-    let peer = TonicPeer::dialling_from(config.source, shell::credentials(config)?);
+    let peer = TonicPeer::dialling_from(config.source, credentials::load(config)?);
     // The node itself first: it knows who leads. Should it hang, the others do.
     let own = Target { address: config.advertise.clone(), name: Some(config.name.clone()) };
     let others = config.join.iter().filter(|seed| seed.address != config.advertise).cloned();

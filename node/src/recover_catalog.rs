@@ -68,8 +68,9 @@ use prost::Message;
 
 use crate::{
     config::Config,
+    credentials,
     identity::{self, IdentityFile},
-    shell::{credentials, open_stores_at},
+    shell::open_stores_at,
     volumes,
 };
 
@@ -91,7 +92,7 @@ const REASONS_MAX: usize = 10;
 /// # Errors
 /// The node runs, a volume cannot be read, or there is a catalog and `sure` is not said.
 pub fn take_inventory(config: &Config, out: &Path, sure: bool) -> anyhow::Result<()> {
-    let cluster = credentials(config)?.cluster();
+    let cluster = credentials::load(config)?.cluster();
     let env: SharedEnv = TokioEnv::current();
     for volume in &config.volumes {
         // An empty mount point would be taken for a fresh disk: what would tell it from one is about to be moved aside.
@@ -354,7 +355,7 @@ impl Stripe {
 /// # Errors
 /// A node runs, an inventory is missing or torn, or this node has a catalog.
 pub async fn rebuild(config: &Config, inventories: &[PathBuf], sure: bool) -> anyhow::Result<()> {
-    let credentials = credentials(config)?;
+    let credentials = credentials::load(config)?;
     let cluster = credentials.cluster();
     let mut found = Found::default();
     inventories.iter().try_for_each(|path| found.read(path))?;

@@ -23,8 +23,9 @@ use pacsvault_volume::Place;
 
 use crate::{
     config::Config,
+    credentials,
     identity::{self, IdentityFile},
-    shell::{credentials, open_stores_at},
+    shell::open_stores_at,
 };
 
 /// How long a member has to answer: one that is busy starting must not pass for lost.
@@ -38,7 +39,7 @@ type Asked<'a> = (&'a Node, Option<NodeStatus>);
 /// # Errors
 /// It would not be right, with what to do instead; nothing was changed.
 pub async fn run(config: &Config, lost: &[NodeName], sure: bool) -> anyhow::Result<()> {
-    let credentials = credentials(config)?;
+    let credentials = credentials::load(config)?;
     ensure!(
         !identity::is_unused(&config.data_dir),
         "cannot recover the quorum: {} contains no Raft data",

@@ -23,7 +23,7 @@ use pacsvault_ports::{
 };
 use pacsvault_runtime::{TokioEnv, inject::Faults, outlive_file_limits, wall_now};
 use pacsvault_search::{Answers, SearchDatabase};
-use pacsvault_security::{Credentials, credentials::Files, gate::Gate};
+use pacsvault_security::gate::Gate;
 use pacsvault_service::{FORMAT_VERSION, LocalFirst, MemberIdentity, Node, Registry, ReplicaStarter};
 use pacsvault_transport::{CertificateSigner, Server, ServerTls, TonicPeer, limits::CONNECTIONS_MAX};
 use pacsvault_volume::Place;
@@ -35,6 +35,7 @@ use tokio::{
 use crate::{
     config::Config,
     console::Console,
+    credentials,
     descriptors::{self, Share},
     guard,
     identity::IdentityFile,
@@ -155,25 +156,6 @@ fn chain(error: &dyn std::error::Error) -> String {
     text
 }
 
-/// Loads and checks everything without starting: certificates fit, the data directory is ours.
-///
-/// Certificates are judged by the machine's clock, which the fault port does not step: rustls judges its peers by that clock
-/// in any case, and a node that takes its own certificate for expired while everybody else accepts it would be a fault that
-/// no real clock makes.
-pub fn credentials(config: &Config) -> anyhow::Result<Arc<Credentials>> {
-    let files = Files { ca: &config.tls.ca, certificate: &config.tls.cert, key: &config.tls.key };
-    let credentials = Credentials::load(files, wall_now()).and_then(Credentials::expect_node)?;
-    anyhow::ensure!(
-        credentials.identity().name == config.name.as_str(),
-        "certificate {} is for node {}, but the configuration is for node {}; use the certificate of {}",
-        config.tls.cert.display(),
-        credentials.identity().name,
-        config.name,
-        config.name
-    );
-    Ok(Arc::new(credentials))
-}
-
 /// The keys that this node has for clients; none where it was given none.
 ///
 /// # Errors
@@ -208,7 +190,7 @@ pub async fn run(config: Config) -> anyhow::Result<End> {
         metrics::gauge!("pacsvault_fault_injection_enabled").set(1.0);
     }
     let descriptors = descriptors::raise();
-    let credentials = credentials(&config)?;
+    let credentials = credentials::load(&config)?;
     check_network(&config)?;
     let gate = Gate::new(config.console_token.clone())?;
     let cluster = credentials.cluster();

@@ -13,7 +13,7 @@ use pacsvault_security::{Credentials, Whose, expiry};
 use pacsvault_transport::{CertificateSigner, ServerTls, TonicPeer};
 use tokio::signal::unix::Signal;
 
-use crate::{config::Config, shell::credentials};
+use crate::{config::Config, credentials};
 
 /// How often to look whether the files changed. Whoever puts new ones there may have no way to send a signal, as in Kubernetes.
 const LOOK_EVERY: Duration = Duration::from_secs(30);
@@ -91,7 +91,7 @@ impl Trust {
                 continue;
             }
             seen = now;
-            match credentials(&config).and_then(|fresh| self.reload(fresh)) {
+            match credentials::load(&config).and_then(|fresh| self.reload(fresh)) {
                 Ok(()) => tracing::info!("certificates reloaded"),
                 Err(error) => {
                     tracing::error!("cannot reload the certificates; the previous ones remain in use: {error:#}")

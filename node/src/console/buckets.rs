@@ -19,35 +19,36 @@ use pacsvault_view::buckets as told;
 use serde_json::{Value, json};
 
 use super::{
-    Console, found,
+    backend::Backend,
+    response::found,
     study::{given, named},
 };
 
 /// `tenant=…`: its first buckets by name, and its key pairs.
-pub(super) async fn list(State(console): State<Arc<Console>>, RawQuery(query): RawQuery) -> Response {
+pub(super) async fn list(State(backend): State<Arc<Backend>>, RawQuery(query): RawQuery) -> Response {
     let ask = async {
         let tenant: Tenant = named(&given(query.as_deref()), "tenant")?;
         let asked = v1::ListBucketsRequest { tenant: tenant.to_string(), ..v1::ListBucketsRequest::default() };
         let (page_token, freshness) = (Vec::new(), Freshness::AtLeast(LogIndex(0)));
         let sums =
             List { tenant: tenant.clone(), scope: Scope::Buckets, page_token, rows_max: LIST_ROWS_MAX, freshness };
-        let (sums, page) = (console.ask(sums).await?, console.ask(Box::new(asked)).await?);
+        let (sums, page) = (backend.ask(sums).await?, backend.ask(Box::new(asked)).await?);
         Ok(json!({
             "buckets": told::buckets(&page.buckets, &sums.collections), "truncated": !page.next.is_empty(),
-            "access_keys": key_pairs(&console, &tenant).await?,
+            "access_keys": key_pairs(&backend, &tenant).await?,
         }))
     };
     found(ask.await)
 }
 
 /// `None` for who may not see them. Their roles are looked at first: a refusal would be entered in the audit log.
-async fn key_pairs(console: &Console, tenant: &Tenant) -> Result<Option<Vec<Value>>, RequestError> {
-    let grants = console.ask(Box::<v1::CheckAccessRequest>::default()).await?.grants;
+async fn key_pairs(backend: &Backend, tenant: &Tenant) -> Result<Option<Vec<Value>>, RequestError> {
+    let grants = backend.ask(Box::<v1::CheckAccessRequest>::default()).await?.grants;
     if !grants_allow(&grants, Permission::VIEW_ACCESS_KEYS, GrantScope::Cluster) {
         return Ok(None);
     }
     let policy =
-        match console.ask(Box::new(v1::GetOverviewRequest { tenant: tenant.to_string(), full_policy: true })).await {
+        match backend.ask(Box::new(v1::GetOverviewRequest { tenant: tenant.to_string(), full_policy: true })).await {
             Err(fault) if fault.is_denial() => return Ok(None),
             overview => overview?.policy.unwrap_or_default(),
         };

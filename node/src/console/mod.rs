@@ -2,12 +2,14 @@
 //!
 //! **Invariants.** Nothing but the fixed texts of this program is given to whom [`Gate`] does not admit. No attribute of a
 //! patient is shown, and no name of a document, for people choose those. A study is found by its whole UID only. Pages load nothing from
-//! elsewhere: [`POLICY`] forbids it.
+//! elsewhere: [`response::POLICY`] forbids it.
 //!
 //! Left to others: what is true (`service`, `repair`), how it is told as JSON (`pacsvault-view`).
 
+mod backend;
 mod buckets;
 pub mod events;
+mod response;
 mod study;
 
 use std::{
@@ -18,24 +20,23 @@ use std::{
 
 use axum::{
     Router,
-    body::{Body, to_bytes},
+    body::to_bytes,
     extract::{Path, RawQuery, Request, State},
     http::{HeaderMap, StatusCode, Version, header},
     middleware::{Next, from_fn_with_state},
     response::{IntoResponse, Response},
     routing::{get, post},
 };
-use events::{Events, Seen};
 use form_urlencoded::parse;
 use pacsvault_coordinator::Coordinator;
 use pacsvault_model::{
-    health::{Loss, report::Health},
+    health::Loss,
     ids::{ClusterId, VolumeId, WallMillis},
     layout::{Layout, NodeState},
     wire::v1,
 };
 use pacsvault_ports::{
-    peer::{Call, Class, ErrorCode, GetHealth, GetStatus, Peer, PeerExt, RequestError, Target},
+    peer::{Class, ErrorCode, GetStatus, Peer, PeerExt, RequestError, Target},
     trail::Trail,
 };
 use pacsvault_runtime::wall_now;
@@ -45,13 +46,14 @@ use pacsvault_view::{ANSWER_WITHIN, ClusterView, Look, json as told};
 use serde_json::{Value, json};
 use tokio::sync::Mutex;
 
-/// Scripts, styles and data come from this very node; nobody frames a page, and forms go nowhere else.
-const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
-                      form-action 'self'; base-uri 'none'; frame-ancestors 'none'";
+use self::{
+    backend::Backend,
+    events::{Events, Seen},
+    response::{answer, found},
+};
+
 /// However many browsers ask, the cluster is looked at once in so long.
 const LOOK_LASTS: Duration = Duration::from_secs(1);
-/// How long this node, and the leader behind it, have to answer a question of a person.
-const QUESTION_WITHIN: Duration = Duration::from_secs(6);
 /// How often the layout and the leader are compared with what they were; both are at hand.
 const WATCH_EVERY: Duration = Duration::from_secs(1);
 /// How often the leader is asked for the health, at least …
@@ -85,12 +87,7 @@ pub struct CameFrom(pub SocketAddr);
 /// What the pages are made of.
 pub struct Console {
     gate: Gate,
-    node: Arc<Node>,
-    /// This node: it answers from what it knows, or asks the leader.
-    own: Target,
-    cluster: ClusterId,
-    peer: Arc<dyn Peer>,
-    coordinator: Coordinator,
+    backend: Arc<Backend>,
     events: Events,
     look: Mutex<Option<(Instant, Value)>>,
 }
@@ -106,7 +103,8 @@ impl Console {
         cluster: ClusterId,
     ) -> Arc<Self> {
         let events = Events::new(wall_now());
-        Arc::new(Self { gate, node, own, cluster, peer, coordinator, events, look: Mutex::default() })
+        let backend = Arc::new(Backend { node, own, cluster, peer, coordinator });
+        Arc::new(Self { gate, backend, events, look: Mutex::default() })
     }
 
     /// Its part of the operations port.
@@ -119,10 +117,10 @@ impl Console {
                 get(|State(console): State<Arc<Console>>| async move { found(Ok(console.events.value())) }),
             )
             .route("/api/what-if", get(what_if))
-            .route("/api/study", get(study::list))
-            .route("/api/buckets", get(buckets::list))
-            .route("/api/object", get(study::object))
-            .route("/api/receipt", get(study::receipt))
+            .route("/api/study", get(study::list).with_state(self.backend.clone()))
+            .route("/api/buckets", get(buckets::list).with_state(self.backend.clone()))
+            .route("/api/object", get(study::object).with_state(self.backend.clone()))
+            .route("/api/receipt", get(study::receipt).with_state(self.backend.clone()))
             .route_layer(from_fn_with_state(self.clone(), guard));
         guarded
             .route("/console/{file}", get(asset))
@@ -137,7 +135,7 @@ impl Console {
         let mut asked: Option<Instant> = None;
         loop {
             let mut seen = Seen::default();
-            if let Some(replica) = self.node.replica() {
+            if let Some(replica) = self.backend.node.replica() {
                 let status = replica.status();
                 seen.layout = replica.layout();
                 seen.leader = Some(status.present_leader());
@@ -146,31 +144,13 @@ impl Console {
             let nodes = u32::try_from(seen.layout.as_ref().map_or(0, |layout| layout.nodes.len())).unwrap_or(u32::MAX);
             let pause = HEALTH_EVERY.max(HEALTH_EVERY_PER_NODE.saturating_mul(nodes));
             if asked.is_none_or(|asked| asked.elapsed() >= pause) {
-                seen.warnings = Some(self.node.warnings());
-                seen.health = self.health().await.ok();
+                seen.warnings = Some(self.backend.node.warnings());
+                seen.health = self.backend.health().await.ok();
                 asked = Some(Instant::now());
             }
             self.events.note(wall_now(), seen);
             tokio::time::sleep(WATCH_EVERY).await;
         }
-    }
-
-    async fn ask<C: Call>(&self, question: C) -> Result<C::Reply, RequestError> {
-        self.peer.ask(&self.own, question, QUESTION_WITHIN).await
-    }
-
-    async fn health(&self) -> Result<Health, RequestError> {
-        // As long as for the nodes' own words: a page must not wait for one who is away.
-        self.peer.ask(&self.own, GetHealth, ANSWER_WITHIN * 2).await.map(|health| *health)
-    }
-
-    fn layout(&self) -> Result<Arc<Layout>, RequestError> {
-        let layout = self.node.replica().and_then(|replica| replica.layout());
-        layout.ok_or_else(|| {
-            let text =
-                "this node has not joined a cluster yet; run `pacsvault cluster init` or `pacsvault cluster join`";
-            RequestError::new(Class::Retry, ErrorCode::NotMember, text)
-        })
     }
 
     async fn look(&self) -> Value {
@@ -179,13 +159,15 @@ impl Console {
             return value.clone();
         }
         let ask = |target: Target| async move {
-            self.peer.ask(&target, GetStatus, ANSWER_WITHIN).await.map(|status| (status, None))
+            self.backend.peer.ask(&target, GetStatus, ANSWER_WITHIN).await.map(|status| (status, None))
         };
-        let nodes = ClusterView::gather(self.cluster, self.layout(), vec![self.own.clone()], ask);
-        let way_back = self.peer.ask(&self.own, Box::new(v1::GetProtectionStatusRequest {}), ANSWER_WITHIN * 2);
-        let (view, health, way_back) = tokio::join!(nodes, self.health(), way_back);
+        let nodes =
+            ClusterView::gather(self.backend.cluster, self.backend.layout(), vec![self.backend.own.clone()], ask);
+        let way_back =
+            self.backend.peer.ask(&self.backend.own, Box::new(v1::GetProtectionStatusRequest {}), ANSWER_WITHIN * 2);
+        let (view, health, way_back) = tokio::join!(nodes, self.backend.health(), way_back);
         let mut value = told::status(&Look { view, health, way_back: way_back.ok().map(|all| *all) });
-        let own = self.own.name.as_ref().map(|name| name.as_str());
+        let own = self.backend.own.name.as_ref().map(|name| name.as_str());
         value["served_by"] = json!({"node": own, "time": now_text(), "token_required": self.gate.asks()});
         *held = Some((Instant::now(), value.clone()));
         value
@@ -195,38 +177,6 @@ impl Console {
 fn now_text() -> String {
     let WallMillis(now) = wall_now();
     pacsvault_view::text::time_text(now)
-}
-
-/// An answer with what every page and datum of the console needs. Each has a connection of its own: those of this port end after some
-/// seconds, whatever is under way.
-fn answer(status: StatusCode, kind: &'static str, body: impl Into<Body>) -> Response {
-    let headers = [
-        (header::CONTENT_TYPE, kind),
-        (header::CONTENT_SECURITY_POLICY, POLICY),
-        (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
-        (header::REFERRER_POLICY, "no-referrer"),
-        (header::CACHE_CONTROL, "no-store"),
-        (header::CONNECTION, "close"),
-    ];
-    (status, headers, body.into()).into_response()
-}
-
-/// JSON, or `{"error": …}` as the command line has it.
-fn found(result: Result<Value, RequestError>) -> Response {
-    let (status, value) = match result {
-        Ok(value) => (StatusCode::OK, value),
-        Err(fault) => {
-            let status = match fault.class {
-                _ if fault.is_denial() => StatusCode::FORBIDDEN,
-                Class::NotFound => StatusCode::NOT_FOUND,
-                Class::Reject => StatusCode::BAD_REQUEST,
-                Class::Retry | Class::Unknown | Class::Exhausted => StatusCode::SERVICE_UNAVAILABLE,
-                Class::Corrupt | Class::Bug => StatusCode::INTERNAL_SERVER_ERROR,
-            };
-            (status, json!({"error": {"code": fault.code, "message": fault.message}}))
-        }
-    };
-    answer(status, "application/json", value.to_string())
 }
 
 async fn asset(Path(file): Path<String>) -> Response {
@@ -247,6 +197,7 @@ async fn guard(State(console): State<Arc<Console>>, request: Request, next: Next
     };
     let served = async {
         match console
+            .backend
             .ask(Box::new(v1::CheckAccessRequest { require_role: true, ..v1::CheckAccessRequest::default() }))
             .await
         {
@@ -277,7 +228,7 @@ async fn sign_in_by_provider(
     headers: HeaderMap,
     RawQuery(query): RawQuery,
 ) -> Response {
-    let access = console.ask(Box::<v1::CheckAccessRequest>::default()).await;
+    let access = console.backend.ask(Box::<v1::CheckAccessRequest>::default()).await;
     let next = move || sign_in_person(access?.oidc.as_ref(), "http", &headers, &query.unwrap_or_default());
     match tokio::task::spawn_blocking(next).await {
         Ok(Ok((location, cookie))) => lead_to(&location, &cookie),
@@ -345,9 +296,9 @@ async fn status(State(console): State<Arc<Console>>) -> Response {
 
 async fn what_if(State(console): State<Arc<Console>>, RawQuery(query): RawQuery) -> Response {
     let ask = async {
-        let layout = console.layout()?;
+        let layout = console.backend.layout()?;
         let loss = loss(&layout, query.as_deref().unwrap_or_default())?;
-        Ok(told::what_if(&*console.ask(loss).await?, &layout))
+        Ok(told::what_if(&*console.backend.ask(loss).await?, &layout))
     };
     found(ask.await)
 }
@@ -386,7 +337,7 @@ fn loss(layout: &Layout, query: &str) -> Result<Loss, RequestError> {
 mod tests {
     use events::tests::layout;
 
-    use super::*;
+    use super::{response::POLICY, *};
 
     #[test]
     fn what_is_lost_is_named_as_the_page_shows_it() {

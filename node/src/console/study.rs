@@ -22,7 +22,10 @@ use pacsvault_ports::peer::{Class, ErrorCode, Freshness, List, RequestError, Sco
 use pacsvault_view::json as told;
 use serde_json::{Value, json};
 
-use super::{Console, answer, found};
+use super::{
+    backend::Backend,
+    response::{answer, found},
+};
 
 /// Objects told at once; a page shows how many there are beyond.
 const OBJECTS_MAX: usize = 5 * LIST_ROWS_MAX;
@@ -46,11 +49,11 @@ where
 }
 
 /// `tenant=…&study=UID`: its objects, and how many shards each site has of them.
-pub(super) async fn list(State(console): State<Arc<Console>>, RawQuery(query): RawQuery) -> Response {
+pub(super) async fn list(State(backend): State<Arc<Backend>>, RawQuery(query): RawQuery) -> Response {
     let given = given(query.as_deref());
     let ask = async {
-        let (objects, fresh) = objects(&console, named(&given, "tenant")?, named(&given, "study")?).await?;
-        let layout = console.layout()?;
+        let (objects, fresh) = objects(&backend, named(&given, "tenant")?, named(&given, "study")?).await?;
+        let layout = backend.layout()?;
         let rows: Vec<Value> = objects.iter().map(|sealed| row(sealed, &layout)).collect();
         Ok(json!({"objects": rows, "confirmed_by_leader": fresh, "truncated": objects.len() >= OBJECTS_MAX}))
     };
@@ -59,7 +62,7 @@ pub(super) async fn list(State(console): State<Arc<Console>>, RawQuery(query): R
 
 /// All objects of a study, up to a bound, and whether the leader confirmed that these are all. Without a leader it is what this node
 /// knows: when a site is away, that is when somebody looks.
-async fn objects(console: &Console, tenant: Tenant, study: Uid) -> Result<(Vec<CommittedVersion>, bool), RequestError> {
+async fn objects(backend: &Backend, tenant: Tenant, study: Uid) -> Result<(Vec<CommittedVersion>, bool), RequestError> {
     let mut list = List {
         tenant,
         scope: Scope::Study(study),
@@ -69,7 +72,7 @@ async fn objects(console: &Console, tenant: Tenant, study: Uid) -> Result<(Vec<C
     };
     let mut objects = Vec::new();
     while objects.len() < OBJECTS_MAX {
-        let page = match console.ask(list.clone()).await {
+        let page = match backend.ask(list.clone()).await {
             Err(fault) if fault.class == Class::Retry && list.freshness == Freshness::Linearizable => {
                 list.freshness = Freshness::AtLeast(LogIndex(0));
                 continue;
@@ -110,15 +113,15 @@ fn row(sealed: &CommittedVersion, layout: &Layout) -> Value {
 }
 
 /// The object that `tenant`, `study` and `series` with `instance`, or `write_id`, name.
-async fn sought(console: &Console, given: &Given<'_>) -> Result<CommittedVersion, RequestError> {
+async fn sought(backend: &Backend, given: &Given<'_>) -> Result<CommittedVersion, RequestError> {
     let (tenant, study): (Tenant, Uid) = (named(given, "tenant")?, named(given, "study")?);
     if given.contains_key("instance") {
         let leaf = Leaf::Instance { series: named(given, "series")?, instance: named(given, "instance")? };
         let key = ObjectKey::in_study(tenant, study, leaf);
-        return console.coordinator.lookup(&key, None, Freshness::AtLeast(LogIndex(0))).await;
+        return backend.coordinator.lookup(&key, None, Freshness::AtLeast(LogIndex(0))).await;
     }
     let attempt: WriteId = named(given, "write_id")?;
-    let (objects, _) = objects(console, tenant, study).await?;
+    let (objects, _) = objects(backend, tenant, study).await?;
     let gone = || {
         RequestError::new(
             Class::NotFound,
@@ -130,11 +133,11 @@ async fn sought(console: &Console, given: &Given<'_>) -> Result<CommittedVersion
 }
 
 /// One object: where each shard of each stripe lies, and what its receipt of now promises.
-pub(super) async fn object(State(console): State<Arc<Console>>, RawQuery(query): RawQuery) -> Response {
+pub(super) async fn object(State(backend): State<Arc<Backend>>, RawQuery(query): RawQuery) -> Response {
     let given = given(query.as_deref());
     let ask = async {
-        let sealed = sought(&console, &given).await?;
-        let layout = console.layout()?;
+        let sealed = sought(&backend, &given).await?;
+        let layout = backend.layout()?;
         let mut value = row(&sealed, &layout);
         value["placement"] = sealed.commit.stripes.iter().map(|stripe| told::stripe(stripe, &layout)).collect();
         let nothing = || Details { digest: Digest([0; 32]), document: None, attributes: Vec::new() };
@@ -156,16 +159,16 @@ pub(super) async fn object(State(console): State<Arc<Console>>, RawQuery(query):
 }
 
 /// The signed receipt as a file, for `pacsvault receipt verify`. Of images only: that of a document has its name in it.
-pub(super) async fn receipt(State(console): State<Arc<Console>>, RawQuery(query): RawQuery) -> Response {
+pub(super) async fn receipt(State(backend): State<Arc<Backend>>, RawQuery(query): RawQuery) -> Response {
     let given = given(query.as_deref());
     let ask = async {
-        let sealed = sought(&console, &given).await?;
+        let sealed = sought(&backend, &given).await?;
         let Place::Study { leaf: Leaf::Instance { instance, .. }, .. } = &sealed.commit.key.place else {
             return Err(usage(
                 "cannot download the receipt of a document from the console; use `pacsvault receipt get`",
             ));
         };
-        let (_, signed) = console.coordinator.receipt(&sealed).await?;
+        let (_, signed) = backend.coordinator.receipt(&sealed).await?;
         Ok((format!("attachment; filename=\"{instance}.v{}.receipt\"", sealed.version), signed))
     };
     match ask.await {
