@@ -12,10 +12,10 @@ use std::{
 };
 
 use pacsvault_model::{
-    health as healing,
     ids::{NodeName, SiteName},
     layout::Roles,
 };
+use pacsvault_planner::pace as healing;
 use pacsvault_ports::peer::Target;
 use pacsvault_runtime::environment;
 use serde::{Deserialize, Deserializer, de::Visitor};

@@ -43,18 +43,19 @@ const CRATES: &[Crate] = &[
     Crate { dir: "dicom", name: "dicom", may_use: &["model"] },
     // The node.
     Crate { dir: "node/catalog", name: "catalog", may_use: &["model"] },
+    Crate { dir: "node/planner", name: "planner", may_use: &["model"] },
     Crate { dir: "node/volume", name: "volume", may_use: &["model", "ports", "files"] },
     Crate { dir: "node/kv", name: "kv", may_use: &["model", "ports", "files"] },
     Crate { dir: "node/consensus", name: "consensus", may_use: &["model", "catalog", "ports"] },
     Crate {
         dir: "node/repair",
         name: "repair",
-        may_use: &["model", "catalog", "ports", "keys", "volume", "consensus", "coordinator"],
+        may_use: &["model", "catalog", "planner", "ports", "keys", "volume", "consensus", "coordinator"],
     },
     Crate {
         dir: "node/service",
         name: "service",
-        may_use: &["model", "catalog", "ports", "keys", "volume", "consensus", "repair"],
+        may_use: &["model", "catalog", "planner", "ports", "keys", "volume", "consensus", "repair"],
     },
     Crate { dir: "node/search", name: "search", may_use: &["model", "catalog", "ports", "keys", "dicom", "consensus"] },
     Crate {
@@ -69,6 +70,7 @@ const CRATES: &[Crate] = &[
             "model",
             "authz",
             "catalog",
+            "planner",
             "ports",
             "files",
             "keys",
@@ -197,6 +199,7 @@ const CRATES: &[Crate] = &[
         may_use: &[
             "model",
             "catalog",
+            "planner",
             "ports",
             "keys",
             "coordinator",
@@ -260,8 +263,19 @@ const OWNED: &[(&str, &[&str])] = &[
 ];
 
 /// Words that may not appear in the code (outside tests) of the model, the ports and whatever else the simulator runs.
-const PURE: &[&str] =
-    &["model", "authz", "catalog", "ports", "coordinator", "repair", "service", "governance", "volume", "consensus"];
+const PURE: &[&str] = &[
+    "model",
+    "authz",
+    "catalog",
+    "planner",
+    "ports",
+    "coordinator",
+    "repair",
+    "service",
+    "governance",
+    "volume",
+    "consensus",
+];
 const IMPURE_WORDS: &[&str] = &[
     "Instant::now",
     "SystemTime::now",
@@ -275,8 +289,8 @@ const IMPURE_WORDS: &[&str] = &[
     "HashMap::new",
     "thread::sleep",
 ];
-/// Words that may not appear in the model or the catalog, because they perform I/O or wait.
-const WITHOUT_IO: &[&str] = &["model", "catalog"];
+/// Words that may not appear in the model, the catalog or the planner, because they perform I/O or wait.
+const WITHOUT_IO: &[&str] = &["model", "catalog", "planner"];
 const IO_WORDS: &[&str] = &["std::fs", "std::net", "std::env", "async fn", "async move", ".await", "tokio"];
 /// Files of those crates that implement a port for production, and may.
 const IMPURE_FILES: &[&str] = &["node/volume/src/file_disk.rs"];

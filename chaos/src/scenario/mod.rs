@@ -6,10 +6,10 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use pacsvault_model::{
-    health::Pace,
     ids::{ObjectKey, Uid},
     layout::{Profile, plan::Topology},
 };
+use pacsvault_planner::pace::Pace;
 
 use crate::rng::{SimRng, splitmix};
 

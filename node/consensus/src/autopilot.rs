@@ -58,7 +58,7 @@ const ACTIVATE_AGAIN: Duration = Duration::from_secs(30);
 /// Longest wait for a voter's status, and then for this replica to have applied as much.
 const STATUS_DEADLINE: Duration = Duration::from_secs(2);
 
-/// What a leader remembers between two looks: whose replica follows it. That is not who lives (`health::liveness`): a node whose
+/// What a leader remembers between two looks: whose replica follows it. That is not who lives (`pacsvault_planner::liveness`): a node whose
 /// replica does not follow may serve its volumes, and signs of life may come from where this leader reaches nobody.
 #[derive(Default)]
 struct Memory {

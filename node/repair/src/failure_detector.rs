@@ -6,7 +6,8 @@
 use std::{sync::Arc, time::Duration};
 
 use pacsvault_consensus::Replica;
-use pacsvault_model::health::{Pace, report::Heartbeat};
+use pacsvault_model::health::report::Heartbeat;
+use pacsvault_planner::pace::Pace;
 use pacsvault_ports::{
     env::{SharedEnv, tick},
     peer::{Class, ErrorCode, RequestError},

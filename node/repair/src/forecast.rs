@@ -13,13 +13,12 @@ use pacsvault_model::{
     catalog::command::DrainTarget,
     health::{
         Group, Loss, StripeState, VolumeSpace,
-        drain::drain_plan,
         report::{DrainPlan, WhatIf},
-        what_if::what_if,
     },
     ids::{NodeId, VolumeId},
     layout::{Layout, NodeState, VolumeState},
 };
+use pacsvault_planner::{drain::drain_plan, what_if::what_if};
 use pacsvault_ports::{
     env::{SharedEnv, blocking},
     peer::{Call, Class, ErrorCode, Freshness, Peer, PeerExt, RequestError},

@@ -7,10 +7,8 @@ use std::sync::Arc;
 
 use pacsvault_consensus::Replica;
 use pacsvault_keys::Keys;
-use pacsvault_model::{
-    health::Pace,
-    ids::{Incarnation, NodeName, SiteName},
-};
+use pacsvault_model::ids::{Incarnation, NodeName, SiteName};
+use pacsvault_planner::pace::Pace;
 use pacsvault_ports::{
     env::SharedEnv,
     peer::{Peer, Target},

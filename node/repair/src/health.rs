@@ -8,12 +8,10 @@ use std::{sync::Arc, time::Duration};
 use pacsvault_catalog::repair;
 use pacsvault_consensus::Replica;
 use pacsvault_model::{
-    health::{
-        report::{Health, NodeHealth, VolumeHealth},
-        shortage::Shortage,
-    },
+    health::report::{Health, NodeHealth, VolumeHealth},
     layout::{Layout, NodeState, VolumeState},
 };
+use pacsvault_planner::capacity::Shortage;
 use pacsvault_ports::{
     env::SharedEnv,
     peer::{Class, ErrorCode, GetHealth, Peer, PeerExt, RequestError, Warning},

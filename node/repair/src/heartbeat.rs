@@ -8,12 +8,10 @@ use std::{sync::Arc, time::Duration};
 use futures::future::join_all;
 use pacsvault_consensus::Replica;
 use pacsvault_model::{
-    health::{
-        Pace,
-        report::{Heartbeat, ServedVolume},
-    },
+    health::report::{Heartbeat, ServedVolume},
     ids::{Incarnation, NodeId, WallMillis},
 };
+use pacsvault_planner::pace::Pace;
 use pacsvault_ports::{
     env::{SharedEnv, tick},
     peer::{Class, ErrorCode, Peer, PeerExt, RequestError, Target, VolumeStatus},

@@ -11,10 +11,10 @@ use std::{
 use pacsvault_consensus::Replica;
 use pacsvault_model::{
     catalog::{Command, Outcome},
-    health::{Pace, liveness::Liveness},
     ids::Term,
     limits::COMMANDS_PER_ENTRY_MAX,
 };
+use pacsvault_planner::{liveness::Liveness, pace::Pace};
 use pacsvault_ports::env::SharedEnv;
 use tokio::sync::{Notify, futures::Notified};
 

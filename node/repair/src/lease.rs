@@ -12,15 +12,15 @@ use pacsvault_catalog::lease;
 use pacsvault_consensus::Replica;
 use pacsvault_model::{
     catalog::{Command, Lease, Outcome},
-    health::{
-        Pace,
-        may_stop::may_stop,
-        repair::{Planned, task},
-        report::MayStop,
-    },
+    health::report::MayStop,
     ids::{NodeId, NodeName, WallMillis},
     layout::{Layout, Node, NodeState},
     limits::LEASE_MILLIS,
+};
+use pacsvault_planner::{
+    may_stop::may_stop,
+    pace::Pace,
+    survey::{Planned, task},
 };
 use pacsvault_ports::{
     env::{SharedEnv, blocking},

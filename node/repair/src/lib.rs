@@ -3,7 +3,7 @@
 //! Every node has one [`Healer`], which assembles these components:
 //!
 //! - `heartbeat` sends heartbeats to the leader, where the [`failure_detector`] evaluates them.
-//! - `scheduler` runs on the leader. It surveys the catalog ([`pass`]), lets the [`planner`] choose the most urgent
+//! - `scheduler` runs on the leader. It surveys the catalog ([`pass`]), lets [`pacsvault_planner`] choose the most urgent
 //!   work, and assigns tasks ([`task_queue`]).
 //! - [`worker`] executes tasks at the rate that the [`governor`] allows.
 //! - `rewrite` re-encodes studies and moves them between the hot and the cold tier.

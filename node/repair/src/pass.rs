@@ -13,13 +13,15 @@ use std::{
 use pacsvault_catalog::{lease, repair};
 use pacsvault_model::{
     catalog::{Error, Lease, View},
-    health::{
-        Cause, Group, Pace, Quarantined, StripeState, Sums, Task, Tier,
-        rebalance::{Shift, shift_task, shifts},
-        repair::{Item, Planned, Situation, Survey, VolumeSpace, sums_of, survey_all, task},
-    },
+    health::{Cause, Group, Quarantined, StripeState, Sums, Task, Tier, VolumeSpace},
     ids::{LogIndex, NodeId, PlacementId, ProfileName, ShardIndex, VolumeId, WallMillis},
     layout::{Layout, profile::Code},
+};
+use pacsvault_planner::{
+    pace::Pace,
+    rebalance::{Shift, shift_task, shifts},
+    situation::Situation,
+    survey::{Item, Planned, Survey, sums_of, survey_all, task},
 };
 
 use crate::task_queue::{READY_MAX, READY_PER_WORKER_MAX, Rank, Stripe, TaskQueue};

@@ -15,12 +15,8 @@ use std::{
 
 use futures::future::select;
 use pacsvault_consensus::Replica;
-use pacsvault_model::{
-    catalog::Command,
-    health::{Pace, report::Done},
-    ids::Term,
-    layout::Layout,
-};
+use pacsvault_model::{catalog::Command, health::report::Done, ids::Term, layout::Layout};
+use pacsvault_planner::pace::Pace;
 use pacsvault_ports::{
     env::{SharedEnv, blocking, tick},
     peer::{Peer, PeerExt, RequestError},

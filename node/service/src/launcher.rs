@@ -5,10 +5,8 @@ use std::sync::{Arc, OnceLock, Weak};
 
 use pacsvault_consensus::Replica;
 use pacsvault_keys::Keys;
-use pacsvault_model::{
-    health::Pace,
-    ids::{NodeId, VolumeId},
-};
+use pacsvault_model::ids::{NodeId, VolumeId};
+use pacsvault_planner::pace::Pace;
 use pacsvault_ports::{
     BoxFuture,
     env::SharedEnv,

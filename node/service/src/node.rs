@@ -9,7 +9,8 @@ use std::{
 
 use pacsvault_consensus::Replica;
 use pacsvault_keys::Keys;
-use pacsvault_model::{health::Pace, ids::VolumeId, policy::Policy};
+use pacsvault_model::{ids::VolumeId, policy::Policy};
+use pacsvault_planner::pace::Pace;
 use pacsvault_ports::{
     env::SharedEnv,
     peer::{Peer, RequestError, Search, Warning},

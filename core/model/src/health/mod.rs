@@ -1,30 +1,17 @@
-//! Health: how close stored content is to loss, what should be done about it and in which order, and what would be if
-//! something were lost. Pure: everything here is computed from a layout, from sums over the catalog and from numbers that
-//! nodes report.
+//! The types that describe how close stored content is to loss, the tasks that repair it, and the reports about both.
+//! The repair planner, `pacsvault-planner`, makes the decisions.
 //!
-//! **Words.** A stripe's [`Tier`] says how many further *node* failures it surely survives: at distance 0 the next one
-//! loses it. Whether it keeps the contract of its profile is another question, asked of `survival`. A [`Group`] is all
-//! stripes that share a placement and a version of a profile; as long as all their shards are persisted they share their
-//! fate, so the whole cluster is judged group by group.
+//! A stripe's [`Tier`] is the number of further *node* failures that it is guaranteed to survive. At distance 0, the
+//! next failure can destroy it. Whether a stripe meets the durability target of its profile is a separate question. A
+//! [`Group`] is the set of stripes that share a placement and a profile version. While all their shards are persisted
+//! they survive the same failures, so the cluster can be evaluated group by group.
 //!
-//! **Invariants.** Nothing here decides durability by itself: every judgement goes through [`crate::layout::survival`].
+//! **Invariants.** This module makes no durability decisions of its own. It delegates all of them to
+//! [`crate::layout::survival`].
 
-pub mod drain;
-pub mod liveness;
-pub mod may_stop;
-pub mod pace;
-pub mod rebalance;
-pub mod repair;
-mod repair_fate;
-mod repair_judge;
-mod repair_seat;
 pub mod report;
-pub mod shortage;
-pub mod what_if;
 
 use std::collections::BTreeMap;
-
-pub use pace::Pace;
 
 use crate::{
     ids::{NodeId, PlacementId, ProfileName, ShardIndex, SiteName, StripeIndex, VolumeId, WriteId},
@@ -62,11 +49,6 @@ impl std::fmt::Display for Tier {
             Self::Distance(survived) => write!(f, "tolerates {survived} node failures"),
         }
     }
-}
-
-/// Formats a count of stripes, such as `1 stripe` or `2 stripes`.
-fn stripes_text(count: u64) -> String {
-    if count == 1 { "1 stripe".to_owned() } else { format!("{count} stripes") }
 }
 
 /// Sums over stripes.

@@ -10,8 +10,8 @@ pub mod plan;
 pub mod profile;
 mod spread;
 pub mod survival;
-#[cfg(test)]
-pub(crate) mod testing;
+#[doc(hidden)]
+pub mod testing;
 
 use std::collections::BTreeMap;
 

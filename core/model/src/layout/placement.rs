@@ -213,7 +213,7 @@ impl Placer {
 /// Where shards of one stripe could go, for weighing several ways to keep some where they are and to give others new
 /// homes. Shards kept on volumes that take no more, or that do not count at this moment, are weighed as present.
 #[derive(Debug)]
-pub(crate) struct Seats<'a> {
+pub struct Seats<'a> {
     layout: &'a Layout,
     field: Field<'a>,
     profile: &'a Profile,
@@ -222,37 +222,32 @@ pub(crate) struct Seats<'a> {
 
 /// What the strongest way of seating shards survives.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Worth {
-    /// All of it.
-    pub(crate) claims: Vec<Failures>,
+pub struct Worth {
+    /// Every combination of failures that the placement survives.
+    pub claims: Vec<Failures>,
     /// Whether the contract of the given profile is among it.
-    pub(crate) contract_holds: bool,
+    pub contract_holds: bool,
 }
 
 impl<'a> Seats<'a> {
     /// The writable volumes outside `avoid`.
-    pub(crate) fn new(layout: &'a Layout, profile: &'a Profile, avoid: &BTreeSet<VolumeId>) -> Self {
+    pub fn new(layout: &'a Layout, profile: &'a Profile, avoid: &BTreeSet<VolumeId>) -> Self {
         Self::with(layout, profile, avoid, &[])
     }
 
     /// As [`Self::new`], and as if each volume of `also` could be given shards, also while its node is silent.
-    pub(crate) fn with(
-        layout: &'a Layout,
-        profile: &'a Profile,
-        avoid: &BTreeSet<VolumeId>,
-        also: &[VolumeId],
-    ) -> Self {
+    pub fn with(layout: &'a Layout, profile: &'a Profile, avoid: &BTreeSet<VolumeId>, also: &[VolumeId]) -> Self {
         Self { layout, field: Field::of(layout, avoid, also), profile, known: BTreeMap::new() }
     }
 
     /// True when `volume` can be given a shard.
-    pub(crate) fn open(&self, volume: VolumeId) -> bool {
+    pub fn open(&self, volume: VolumeId) -> bool {
         let nodes = self.field.sites.iter().flat_map(|site| &site.nodes);
         nodes.flat_map(|node| &node.volumes).any(|known| known.id == volume)
     }
 
     /// What is survived at best when shards stay on `kept` and `add` more are seated; `None` when none can be.
-    pub(crate) fn worth(&mut self, kept: &[VolumeId], add: u8) -> Option<Worth> {
+    pub fn worth(&mut self, kept: &[VolumeId], add: u8) -> Option<Worth> {
         let mut loads: Vec<SiteLoad> =
             self.field.holding(self.layout, kept).loads().iter().map(|load| load.normal(add)).collect();
         loads.sort_unstable();
@@ -271,7 +266,7 @@ impl<'a> Seats<'a> {
     }
 
     /// Volumes for `add` shards that make [`Self::worth`] true, drawn for this stripe by capacity.
-    pub(crate) fn seat(
+    pub fn seat(
         &self,
         kept: &[VolumeId],
         add: u8,

@@ -1,4 +1,5 @@
-//! Layouts for the tests of this module and of those that judge by it. Volumes and nodes are numbered from 0, nodes site by site.
+//! Builds layouts for tests, including the tests of other crates. Volumes and nodes are numbered from 0, and nodes
+//! are numbered site by site.
 
 use std::collections::BTreeMap;
 
@@ -7,17 +8,17 @@ use crate::ids::{ClusterId, Incarnation, LayoutVersion, NodeId, SiteName, Volume
 use crate::layout::profile::ReadPreference;
 
 /// The volume with this number; volumes of node `n` are `n * per_node` and following.
-pub(crate) fn volume(number: u64) -> VolumeId {
+pub fn volume(number: u64) -> VolumeId {
     VolumeId(u128::from(number).to_be_bytes())
 }
 
 /// The site with this number.
-pub(crate) fn site(number: usize) -> SiteName {
+pub fn site(number: usize) -> SiteName {
     format!("site-{number}").parse().expect("a site name")
 }
 
-/// All up, sites of these many nodes, with equal volumes.
-pub(crate) fn cluster(sites: &[usize], volumes_per_node: u64) -> Layout {
+/// Returns a layout in which every node is up and all volumes are equal. `sites` lists the node count of each site.
+pub fn cluster(sites: &[usize], volumes_per_node: u64) -> Layout {
     let mut layout = Layout {
         cluster: ClusterId([7; 16]),
         version: LayoutVersion(1),
@@ -52,16 +53,18 @@ pub(crate) fn cluster(sites: &[usize], volumes_per_node: u64) -> Layout {
     layout
 }
 
-pub(crate) fn fence(layout: &mut Layout, number: u64) {
+/// Fences the volume with this number.
+pub fn fence(layout: &mut Layout, number: u64) {
     layout.volumes.get_mut(&volume(number)).expect("a known volume").state = VolumeState::Fenced;
 }
 
-pub(crate) fn take_down(layout: &mut Layout, number: u64) {
+/// Marks the node with this number as down.
+pub fn take_down(layout: &mut Layout, number: u64) {
     layout.nodes.get_mut(&NodeId(number)).expect("a known node").state = NodeState::Down;
 }
 
-/// A profile whose floor accepts anything readable.
-pub(crate) fn profile(code: &str, contract: &str) -> Profile {
+/// Returns a profile whose minimum durability accepts any readable stripe.
+pub fn profile(code: &str, contract: &str) -> Profile {
     Profile {
         name: "tested".parse().expect("a profile name"),
         version: 1,

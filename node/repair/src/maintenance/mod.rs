@@ -18,11 +18,8 @@ pub use volumes::Trusted;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use pacsvault_consensus::Replica;
-use pacsvault_model::{
-    health::{Pace, report::ScrubAge},
-    ids::VolumeId,
-    shard::ShardId,
-};
+use pacsvault_model::{health::report::ScrubAge, ids::VolumeId, shard::ShardId};
+use pacsvault_planner::pace::Pace;
 use pacsvault_ports::{
     env::{SharedEnv, tick},
     peer::RequestError,

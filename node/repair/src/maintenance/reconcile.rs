@@ -23,11 +23,11 @@ use pacsvault_catalog::{objects, repair};
 use pacsvault_consensus::Replica;
 use pacsvault_model::{
     catalog::{CommittedVersion, View, query::StripePosition},
-    health::Pace,
     ids::VolumeId,
     layout::VolumeState,
     shard::ShardId,
 };
+use pacsvault_planner::pace::Pace;
 use pacsvault_ports::{
     env::{SharedEnv, blocking},
     peer::{Freshness, RequestError},

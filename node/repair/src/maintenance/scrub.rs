@@ -20,10 +20,10 @@ use metrics::{counter, gauge};
 use pacsvault_catalog::objects;
 use pacsvault_consensus::Replica;
 use pacsvault_model::{
-    health::Pace,
     ids::{VolumeId, WallMillis},
     shard::{ShardHeader, ShardId},
 };
+use pacsvault_planner::pace::Pace;
 use pacsvault_ports::{
     crash,
     env::{SharedEnv, blocking},

@@ -13,7 +13,8 @@ mod tiering;
 use std::{sync::Arc, time::Duration};
 
 use pacsvault_consensus::Replica;
-use pacsvault_model::{health::Pace, ids::Term, layout::Layout};
+use pacsvault_model::{ids::Term, layout::Layout};
+use pacsvault_planner::pace::Pace;
 use pacsvault_ports::env::SharedEnv;
 
 use self::{

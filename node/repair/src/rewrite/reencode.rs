@@ -22,10 +22,10 @@ use futures::{StreamExt, stream};
 use pacsvault_catalog::tiering;
 use pacsvault_model::{
     catalog::CommittedVersion,
-    health::Pace,
     ids::{ProfileName, Term},
     layout::Layout,
 };
+use pacsvault_planner::pace::Pace;
 use pacsvault_ports::{env::SharedEnv, peer::RequestError};
 
 use super::{

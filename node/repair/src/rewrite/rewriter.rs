@@ -11,9 +11,10 @@ use pacsvault_consensus::Replica;
 use pacsvault_coordinator::{Coordinator, Recoded};
 use pacsvault_model::{
     catalog::{CommittedVersion, Rejection},
-    health::{Cause, repair::Survey},
+    health::Cause,
     ids::Term,
 };
+use pacsvault_planner::survey::Survey;
 use pacsvault_ports::{
     BoxFuture,
     peer::{Class, ErrorCode, RequestError},

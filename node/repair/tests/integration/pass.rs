@@ -9,13 +9,11 @@ use std::{
 
 use crate::support::{START, World, catalog, node_id, pace};
 use pacsvault_model::{
-    health::{
-        repair::{sums_of, survey_all},
-        report::Done,
-    },
+    health::report::Done,
     ids::{LogIndex, WallMillis},
     layout::NodeState,
 };
+use pacsvault_planner::survey::{sums_of, survey_all};
 use pacsvault_repair::{
     pass::{Ground, Pass, Surveyed, Wish, read_all},
     task_queue::{READY_PER_WORKER_MAX, Rank, TaskQueue},

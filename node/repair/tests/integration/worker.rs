@@ -11,11 +11,12 @@ use bytes::Bytes;
 use futures::FutureExt;
 use pacsvault_model::{
     catalog::{Command, Outcome},
-    health::{Pace, report::Done},
+    health::report::Done,
     ids::{ShardIndex, StripeIndex, VolumeId},
     layout::{NodeState, VolumeState},
     shard::ShardId,
 };
+use pacsvault_planner::pace::Pace;
 use pacsvault_ports::{
     crash,
     peer::{Class, ErrorCode, RequestError},

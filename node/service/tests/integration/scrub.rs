@@ -17,11 +17,12 @@ use pacsvault_consensus::Replica as _;
 use pacsvault_model::{
     catalog::{Command, Outcome, Relocate},
     encryption::content_bytes,
-    health::{Pace, report::ScrubAge},
+    health::report::ScrubAge,
     ids::{NodeId, ShardIndex, StripeIndex, VolumeId, WallMillis},
     layout::VolumeState,
     shard::{ShardHeader, ShardId, headers_of},
 };
+use pacsvault_planner::pace::Pace;
 use pacsvault_ports::{
     BoxFuture, crash,
     disk::Disk,

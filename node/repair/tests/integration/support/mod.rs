@@ -21,7 +21,7 @@ use pacsvault_model::{
     catalog::{Command, CommittedVersion, Outcome, StripeRecord, View, staged::Staged},
     codec::Coder,
     encryption::{SALT_BYTES, content_bytes},
-    health::{Cause, Pace, Task, Tier},
+    health::{Cause, Task, Tier},
     ids::{Digest, LogIndex, NodeId, NodeName, ShardIndex, StripeIndex, Term, VolumeId, WallMillis, WriteId},
     layout::{Layout, VolumeState},
     origin::Origin,
@@ -29,6 +29,7 @@ use pacsvault_model::{
     shard::{DurableShard, ShardHeader, ShardId, headers_of},
     wire::Proposal,
 };
+use pacsvault_planner::pace::Pace;
 use pacsvault_ports::{
     BoxFuture,
     kv::CheckpointFile,

@@ -18,13 +18,13 @@ use catalog::START;
 use pacsvault_consensus::{Replica, Status};
 use pacsvault_model::{
     catalog::{Command, Outcome, View, staged::Staged},
-    health::Pace,
     ids::{ClusterId, Digest, Incarnation, LogIndex, NodeId, NodeName, Term, VolumeId, WallMillis},
     layout::{Layout, Roles},
     origin::Origin,
     policy::Policy,
     wire::Proposal,
 };
+use pacsvault_planner::pace::Pace;
 use pacsvault_ports::{
     BoxFuture,
     kv::CheckpointFile,

@@ -1,15 +1,16 @@
-//! `may_stop` where people would be surprised by another answer.
+//! Tests of the decision whether a node can be stopped.
 
-use super::*;
-use crate::{
+use pacsvault_model::{
     health::Sums,
     ids::{PlacementId, StripeIndex, WriteId},
     layout::testing::{cluster, volume},
 };
 
+use super::*;
+
 /// Ten stripes on the first six volumes, one of a node each.
 fn stored(code: &str) -> Group {
-    let code: crate::layout::profile::Code = code.parse().expect("a code");
+    let code: pacsvault_model::layout::profile::Code = code.parse().expect("a code");
     Group {
         placement: PlacementId(1),
         volumes: (0..code.total() as u64).map(volume).collect(),

@@ -1,7 +1,7 @@
-//! All timings and limits of healing in one place, with the ranges that are safe.
+//! The timeouts and limits of failure detection and repair, with their valid ranges.
 //!
-//! **Invariants.** A [`Pace`] that [`Pace::check`] accepts is consistent: heartbeat < suspect ≤ urgent ≤ down ≤ lost, and
-//! nothing in it makes a loop spin or a rate vanish.
+//! **Invariants.** In a [`Pace`] that [`Pace::check`] accepts, heartbeat < suspect ≤ urgent ≤ down ≤ lost, and no
+//! value causes a busy loop or a zero rate.
 
 use std::time::Duration;
 
@@ -42,7 +42,7 @@ pub struct Pace {
     /// How long a removed voter's place is kept before a spare takes it. Default 5 min.
     pub voter_grace: Duration,
     /// Leadership moves to a node of this site when one is caught up there; no preference when absent.
-    pub preferred_leader_site: Option<crate::ids::SiteName>,
+    pub preferred_leader_site: Option<pacsvault_model::ids::SiteName>,
 }
 
 impl Default for Pace {

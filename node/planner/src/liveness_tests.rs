@@ -1,10 +1,12 @@
-//! `liveness` as facts, and over random histories against what anybody would say who knows when each node was heard.
+//! Tests of liveness, with examples and with random histories that are compared with a reference model.
 
+use pacsvault_model::{
+    health::report::{ScrubAge, ServedVolume},
+    layout::testing::{cluster, volume},
+};
 use proptest::prelude::*;
 
 use super::*;
-use crate::health::report::{ScrubAge, ServedVolume};
-use crate::layout::testing::{cluster, volume};
 
 const SECOND: Duration = Duration::from_secs(1);
 

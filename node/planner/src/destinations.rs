@@ -1,21 +1,31 @@
-//! New homes for shards of one stripe: where a given choice of shards goes best, and the fewest further shards whose
-//! moving makes the contract hold.
+//! Chooses destination volumes for the shards of one stripe, and finds the fewest additional moves that meet the
+//! durability target.
 //!
-//! **Fewest moves.** Losses of sites add up and within a site the fullest nodes are worst, so that of all ways to take
-//! `n` shards off a site, taking them from its fullest nodes leaves least to lose. It is therefore enough to try how many
-//! shards leave each site, by growing total, and to let placement spread them anew: exact up to [`WEIGHINGS_MAX`]. A second
-//! way to pick them, those with a usable former holder first, makes the trimming after an outage cheap.
+//! **Minimizing moves.** Losses add up across sites, and within a site the nodes with the most shards are the worst
+//! to lose. The best way to remove `n` shards from a site is therefore to take them from those nodes. It is
+//! sufficient to enumerate how many shards leave each site, in order of increasing total, and to let placement
+//! distribute them again. The result is exact up to [`WEIGHINGS_MAX`] evaluations. A second strategy prefers shards
+//! that still have a usable copy on a previous volume, which makes the cleanup after an outage cheap.
 
-use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+};
 
-use super::repair_fate::{Facts, Fate};
-use super::repair_judge::{better, covers_all};
-use super::{StripeState, Tier};
-use crate::ids::{NodeId, ShardIndex, SiteName, VolumeId};
-use crate::layout::placement::{Seats, Worth};
-use crate::layout::survival::{Held, covers, strongest};
-use crate::layout::{DurabilityTarget, Failures, Profile};
+use pacsvault_model::{
+    health::{StripeState, Tier},
+    ids::{NodeId, ShardIndex, SiteName, VolumeId},
+    layout::{
+        DurabilityTarget, Failures, Profile,
+        placement::{Seats, Worth},
+        survival::{Held, covers, strongest},
+    },
+};
+
+use crate::{
+    redundancy::{better, covers_all},
+    shard_state::{Facts, Fate},
+};
 
 /// Most ways weighed to make the contract of one stripe hold: three sites and ten moves have 66, eight sites and four
 /// moves 330; each costs some ten microseconds.
@@ -81,7 +91,7 @@ impl<'a> Seating<'a> {
             durability_target: both.unwrap_or_else(|| own.clone()),
             minimum_durability: kept.filter(|_| leaving).cloned().unwrap_or(own),
             read_preference: known
-                .map_or(crate::layout::profile::ReadPreference::OwnSite, |known| known.read_preference),
+                .map_or(pacsvault_model::layout::profile::ReadPreference::OwnSite, |known| known.read_preference),
         };
         let crowded = facts.crowded(state.code.shard_bytes(state.stripe_bytes));
         Self { state, facts, fates, before, kept, urgent, profile, crowded }

@@ -1,16 +1,20 @@
-//! Whether a node may be stopped on purpose: what would be without it and without all that are away already.
+//! Decides whether a node can be stopped, by evaluating the cluster without that node and without the nodes that are
+//! already unavailable.
 //!
-//! **Invariants.** Refused only for what this node's absence adds, and only when waiting can help: content that cannot be read
-//! anyway, and clusters that can never miss this node (a single one, say), are no reason to hold it. No second node goes while a first one
-//! is away whose shards were not made again elsewhere: a program that does not start stops an upgrade at one node.
+//! **Invariants.** A stop is denied only because of harm that this node's absence adds, and only if waiting can help.
+//! Content that is already unreadable does not block a stop, and neither does a cluster that can never tolerate the
+//! node's absence, such as a single-node cluster. A second node may not stop while a first node is unavailable and
+//! its shards have not been rebuilt, so a binary that fails to start halts an upgrade at one node.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Group, Loss, StripeState, Tier, report::WhatIf, stripes_text, what_if::what_if};
-use crate::{
+use pacsvault_model::{
+    health::{Group, Loss, StripeState, Tier, report::WhatIf},
     ids::NodeId,
     layout::{Layout, NodeState, VolumeState},
 };
+
+use crate::{text::stripes_text, what_if::what_if};
 
 /// Refuses with the reason, and with whom it waits for.
 ///

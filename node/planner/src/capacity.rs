@@ -1,13 +1,15 @@
-//! Where volumes are full: what an operator must hear of, for only more room ends it.
+//! Detects shortages of free space that only an operator can resolve.
 
 use std::collections::BTreeSet;
 
-use super::Sums;
-use super::repair_fate::Facts;
-use crate::ids::ProfileName;
-use crate::layout::placement::Placer;
-use crate::layout::{Layout, VolumeState};
-use crate::limits::STRIPE_BYTES_MAX;
+use pacsvault_model::{
+    health::Sums,
+    ids::ProfileName,
+    layout::{Layout, VolumeState, placement::Placer},
+    limits::STRIPE_BYTES_MAX,
+};
+
+use crate::shard_state::Facts;
 
 /// What room is missing for.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]

@@ -1,34 +1,35 @@
-//! What emptying a node or a volume would mean, told before it is begun.
+//! Predicts the effect of draining a node or a volume.
 //!
-//! **Safe** means: every profile that can be kept with what is to be emptied can be kept without it (as `apply` of the
-//! drain will judge; what is being drained already is not counted on), every stripe there that keeps its contract can keep
-//! it elsewhere, and there is room for what moves. Here the judgement is stricter than in `apply`: it also asks whether a profile
-//! could be kept with and without if fenced volumes were replaced, or a drain begun in bad days would hold up their repair.
+//! A drain is **safe** if three conditions hold. First, every profile that can be met with the drain target can also
+//! be met without it; like the catalog, this check does not count volumes that are already draining. Second, every
+//! stripe on the target that meets its durability target can meet it elsewhere. Third, there is free space for the
+//! shards that move. The first check is stricter than the catalog's: it is repeated as if the fenced volumes had been
+//! replaced, because a drain that starts during an outage would otherwise block their repair.
 //!
-//! **VolumeSpace.** Of each volume that may take shards, what its node told as free less [`RESERVE_PERCENT`] of its capacity,
-//! where clients' writes stop. Where only some sites can take a stripe's shards without weakening it, those sites must
-//! have the room. That is necessary, not sufficient: whether nodes within a site divide it well is not looked at.
+//! **Free space** is the free space that each writable volume reports, minus [`RESERVE_PERCENT`] of its capacity, the
+//! level at which client writes stop. If only some sites can receive a stripe's shards without weakening it, those
+//! sites must have the space. This condition is necessary but not sufficient, because it ignores how the space is
+//! divided among the nodes of a site.
 //!
-//! **Invariants.** Groups count every stripe once, so `moves` is what the catalog places there, present or not. `empty` is
-//! said only when that is nothing.
+//! **Invariants.** Groups count every stripe once, so `moves` covers everything that the catalog places on the
+//! target, whether or not the shards are present. `empty` is true only if that amount is zero.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{
-    Group, Sums, VolumeSpace,
-    repair_fate::bytes_text,
-    report::DrainPlan,
-    stripes_text,
-    what_if::{add, seconds_for},
-};
-use crate::{
+use pacsvault_model::{
     catalog::command::DrainTarget,
+    health::{Group, Sums, VolumeSpace, report::DrainPlan},
     ids::{NodeId, SiteName, VolumeId},
     layout::{
         DurabilityTarget, Layout, NodeState, VolumeState,
         plan::{Topology, check_possible},
         survival::{Held, survives},
     },
+};
+
+use crate::{
+    text::{bytes_text, stripes_text},
+    what_if::{add, seconds_for},
 };
 
 /// Part of each volume that moves leave free: clients' writes stop there, and a drain must not stop them.

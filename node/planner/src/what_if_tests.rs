@@ -1,10 +1,12 @@
-//! `what_if` against counting stripe by stripe on a layout to which the loss really happened.
+//! Compares the what-if analysis with a stripe-by-stripe count on a layout that has suffered the loss.
 
+use pacsvault_model::{
+    ids::{PlacementId, ShardIndex, StripeIndex, WriteId},
+    layout::testing::{cluster, profile, site, volume},
+};
 use proptest::prelude::*;
 
 use super::*;
-use crate::ids::{PlacementId, ShardIndex, StripeIndex, WriteId};
-use crate::layout::testing::{cluster, profile, site, volume};
 
 const MIB: u64 = 1 << 20;
 

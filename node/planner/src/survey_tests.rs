@@ -1,19 +1,21 @@
-//! The planner: nothing it proposes weakens a stripe, everything heals that can, and then it is quiet.
+//! Tests that the planner never weakens a stripe, repairs everything that can be repaired, and then converges.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, time::Duration};
 
-use proptest::prelude::*;
-
-use super::*;
-use crate::{
+use pacsvault_model::{
+    health::VolumeSpace,
     ids::{ShardIndex, SiteName, WallMillis},
     layout::{
-        DurabilityTarget, Failures, NodeState, Profile, VolumeState,
+        DurabilityTarget, Failures, Layout, NodeState, Profile, VolumeState,
         placement::{Placer, place},
         survival::{covers, strongest},
         testing::{cluster, fence, profile, site, take_down, volume},
     },
 };
+use proptest::prelude::*;
+
+use super::*;
+use crate::pace::Pace;
 
 #[derive(Debug)]
 struct World {
@@ -73,7 +75,7 @@ impl World {
     }
 
     fn claims(&self, state: &StripeState) -> Vec<Failures> {
-        strongest(&super::super::held(&state.volumes, state.persisted), state.code.data(), &self.layout)
+        strongest(&pacsvault_model::health::held(&state.volumes, state.persisted), state.code.data(), &self.layout)
     }
 
     fn keeps(&self, state: &StripeState) -> bool {
@@ -338,7 +340,10 @@ fn extra_shards_of_an_outage_are_trimmed_to_where_they_were() {
     let mut states = first.clone();
     for state in &mut states {
         assert_eq!(world.heal(state), (1, 2));
-        assert_eq!(Tier::of(&super::super::held(&state.volumes, state.persisted), 4, &world.layout), Tier::Distance(1));
+        assert_eq!(
+            Tier::of(&pacsvault_model::health::held(&state.volumes, state.persisted), 4, &world.layout),
+            Tier::Distance(1)
+        );
     }
     world.set_site(1, NodeState::Up, 0);
     for (state, before) in states.iter_mut().zip(&first) {

@@ -1,18 +1,23 @@
-//! What became of each shard of a stripe, and how long one waits before doing something about it.
+//! Classifies each shard of a stripe, and determines how long repair waits before it acts.
 //!
-//! **Invariants.** A shard is [`Fate::Here`], [`Fate::Leaving`] or [`Fate::Suspected`] exactly when it is persisted and
-//! its volume counts. Silence that may be an outage of a whole site is never taken for the death of its nodes before the
-//! log calls them lost.
+//! **Invariants.** A shard is [`Fate::Here`], [`Fate::Leaving`] or [`Fate::Suspected`] if and only if it is persisted
+//! and its volume is available. Missing heartbeats that may indicate the outage of an entire site are not treated as
+//! permanent node failures until the catalog declares those nodes lost.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     time::Duration,
 };
 
-use super::{StripeState, Sums, repair::Situation};
-use crate::{
+use pacsvault_model::{
+    health::{StripeState, Sums},
     ids::{NodeId, ProfileName, ShardIndex, SiteName, VolumeId},
     layout::{Node, NodeState, VolumeState},
+};
+
+use crate::{
+    situation::Situation,
+    text::{bytes_text, duration_text, stripes_text},
 };
 
 /// A volume gets nothing while less than this many shards of the size in question have room …
@@ -227,13 +232,13 @@ impl<'a> Facts<'a> {
 
     /// What is held back, why, and until when. `shard_bytes` of the sums are those of all shards concerned.
     pub(super) fn held_back(&self, hold: &Hold, sums: Sums) -> String {
-        let what = format!("{} in {}", bytes_text(sums.shard_bytes), super::stripes_text(sums.stripes));
+        let what = format!("{} in {}", bytes_text(sums.shard_bytes), stripes_text(sums.stripes));
         match hold {
             Hold::Site(_) | Hold::Node(_) => {
                 format!("{what}: {} {}", self.reason(hold), self.until(hold))
             }
             Hold::Suspect(_) => format!("{what}: {} (waiting until it is marked up or down)", self.reason(hold)),
-            Hold::Unreadable(_) => format!("{}: {}", super::stripes_text(sums.stripes), self.reason(hold)),
+            Hold::Unreadable(_) => format!("{}: {}", stripes_text(sums.stripes), self.reason(hold)),
             Hold::OnlyFenced | Hold::Nowhere | Hold::Below(_) => format!("{what}: {}", self.reason(hold)),
         }
     }
@@ -283,40 +288,5 @@ impl<'a> Facts<'a> {
     fn named(&self, id: NodeId) -> String {
         let known = self.situation.layout.nodes.get(&id);
         known.map_or_else(|| format!("node {id}"), |node| format!("node {} in site {}", node.name, node.site))
-    }
-}
-
-/// Bytes in the largest unit that leaves at least one, with a tenth.
-pub(super) fn bytes_text(bytes: u64) -> String {
-    let units = [(40, "TiB"), (30, "GiB"), (20, "MiB"), (10, "KiB")];
-    match units.into_iter().find(|(shift, _)| bytes >> shift > 0) {
-        Some((shift, unit)) => format!("{}.{} {unit}", bytes >> shift, ((bytes >> (shift - 10)) & 1023) * 10 / 1024),
-        None => format!("{bytes} B"),
-    }
-}
-
-fn duration_text(duration: Duration) -> String {
-    let seconds = duration.as_secs();
-    match seconds {
-        3600.. => format!("{} h {} min", seconds / 3600, seconds % 3600 / 60),
-        60.. => format!("{} min {} s", seconds / 60, seconds % 60),
-        _ => format!("{seconds} s"),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn amounts_and_times_read_well() {
-        for (bytes, text) in
-            [(0, "0 B"), (1023, "1023 B"), (1536, "1.5 KiB"), (5 << 30, "5.0 GiB"), (3 << 39, "1.5 TiB")]
-        {
-            assert_eq!(bytes_text(bytes), text);
-        }
-        for (seconds, text) in [(0, "0 s"), (61, "1 min 1 s"), (86_340, "23 h 59 min")] {
-            assert_eq!(duration_text(Duration::from_secs(seconds)), text);
-        }
     }
 }

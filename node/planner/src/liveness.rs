@@ -1,34 +1,44 @@
-//! Liveness: what the leader concludes from signs of life and from silence. Driven: beats and ticks come in, commands to
-//! propose go out; no clock, no network.
+//! Derives node and volume states from heartbeats. The inputs are heartbeats and ticks, and the outputs are commands
+//! to propose. This module uses no clock and no network.
 //!
-//! **Nodes.** `Up → Suspect → Down → Lost`, one step at a time, after the silences that [`Pace`] names; back to `Up`, from
-//! wherever it is, after being heard without a longer silence for `steady_for`, twice as long for each return within the
-//! last hour, up to sixteen times: a node that flaps gets shards less and less often, and each flap costs the log two
-//! entries. Removed nodes are nobody's business.
+//! **Nodes.** A node goes through `Up → Suspect → Down → Lost` one step at a time, after the timeouts in [`Pace`]. It
+//! returns to `Up` from any state after it has sent heartbeats for `steady_for` without a long gap. That period
+//! doubles for each return within the last hour, up to a factor of 16, because each flap costs two log entries and a
+//! flapping node should receive fewer shards. Removed nodes are ignored.
 //!
-//! **Volumes.** Only what a node that is heard says, or does not say, counts: while it is silent its volumes keep their
-//! state. A volume that it does not list for `down_after` is `Away`, for `lost_after` it is fenced. `Up` and
-//! `ReadOnly` follow what the node says once it has said so for `steady_for`; that it is fenced is believed at once. When
-//! an operator lets a fenced volume back, what was heard of it until then counts no more.
+//! **Volumes.** The state of a volume changes only while its node sends heartbeats. A volume that the heartbeats omit
+//! becomes `Away` after `down_after` and is fenced after `lost_after`. The states `Up` and `ReadOnly` take effect
+//! after the node has reported them for `steady_for`. A report that a volume is fenced takes effect immediately. When
+//! an operator unfences a volume, earlier reports about it are discarded.
 //!
-//! **Time** here is the leader's own waking time: of any gap between two calls only the first heartbeat counts. A leader
-//! that was stopped, or starved of CPU, saw nobody's silence meanwhile and judges nobody by it. The price: a leader that
-//! ticks too rarely judges later, in proportion. `next_wakeup` never asks for more than half a heartbeat.
+//! **Time** advances only while the leader is running: a gap between two calls counts as at most one heartbeat
+//! interval. A leader that was suspended or starved of CPU therefore does not attribute that time to other nodes. In
+//! exchange, a leader that ticks too rarely detects failures proportionally later. `next_wakeup` never returns a
+//! delay of more than half a heartbeat interval.
 //!
-//! **Invariants.** A new leader knows nothing: every silence begins when it began, and so do the counts of flaps. The same command is not proposed twice within [`REPEAT`] while the layout
-//! does not show it. A leader that hears nobody proposes as usual, for without a quorum the log takes nothing. Beats of
-//! nodes that the layout does not know, or of another life of a node, change nothing.
+//! **Invariants.** A new leader has no history: all timeouts and flap counts start when it becomes the leader. A
+//! command that the layout does not reflect yet is not proposed again within [`REPEAT`]. A leader that receives no
+//! heartbeats proposes as usual, which is safe because the log commits nothing without a quorum. Heartbeats from
+//! unknown nodes or from another incarnation of a node have no effect.
 //!
-//! Nodes get no lease on being alive: nothing rests on what a node thinks of itself.
+//! Nodes hold no liveness lease, so no decision depends on a node's view of its own state.
 
-use std::collections::{BTreeMap, VecDeque};
-use std::time::Duration;
+use std::{
+    collections::{BTreeMap, VecDeque},
+    time::Duration,
+};
 
-use super::report::{Heartbeat, ServedVolume};
-use super::{Pace, VolumeSpace};
-use crate::catalog::command::Command;
-use crate::ids::{Incarnation, NodeId, VolumeId, WallMillis};
-use crate::layout::{Layout, Node, NodeState, Volume, VolumeState};
+use pacsvault_model::{
+    catalog::command::Command,
+    health::{
+        VolumeSpace,
+        report::{Heartbeat, ServedVolume},
+    },
+    ids::{Incarnation, NodeId, VolumeId, WallMillis},
+    layout::{Layout, Node, NodeState, Volume, VolumeState},
+};
+
+use crate::pace::Pace;
 
 /// Shortest time between two proposals of the same command; a shorter `suspect_after` shortens it.
 pub const REPEAT: Duration = Duration::from_secs(3);
@@ -189,14 +199,14 @@ impl Pulse {
             NodeState::Up => return (silence >= pace.suspect_after).then_some(NodeState::Suspect),
             NodeState::Suspect => (silence >= pace.down_after).then_some(NodeState::Down),
             NodeState::Down => (silence >= pace.lost_after).then(|| {
-                crate::sometimes!("recovery: silent node given up as lost");
+                pacsvault_model::sometimes!("recovery: silent node given up as lost");
                 NodeState::Lost
             }),
             NodeState::Lost => None,
         };
         let steady = self.beats >= BEATS_MIN && self.steady() >= self.flaps.steady_for(pace);
         if !steady && !self.flaps.returns.is_empty() && self.steady() >= pace.steady_for {
-            crate::sometimes!("recovery: flapping node kept waiting");
+            pacsvault_model::sometimes!("recovery: flapping node kept waiting");
         }
         away.or_else(|| (steady && self.is_heard(clock, pace)).then_some(NodeState::Up))
     }

@@ -1,24 +1,27 @@
-//! What would be if something were lost now: the question that an operator asks before it happens.
+//! Predicts the effect of losing sites, nodes or volumes.
 //!
-//! **How.** The layout is copied and changed as the log would change it (lost nodes become `Lost`, lost volumes are
-//! fenced), and then judged as the real one is: groups by `survival`, new writes by `placement`, voters by counting.
+//! The analysis changes a copy of the layout as the catalog would: lost nodes become `Lost`, and lost volumes are
+//! fenced. It then evaluates the copy like the real layout, using `survival` for groups, `placement` for new writes,
+//! and a count of the voters for quorum.
 //!
-//! **Estimates.** What is to be rebuilt is exact: every shard of readable stripes that is absent afterwards, those absent
-//! before the loss included, since repair would have to do them as well. Time divides it by the given rate. Bytes between
-//! sites are an estimate: each stripe is rebuilt on the site with most free room, where all its new shards stay; that site
-//! reads `k` shards once, its own first. Repair that spreads new shards over several sites moves more.
+//! **Estimates.** The amount to rebuild is exact. It covers every shard of a readable stripe that is absent after the
+//! loss, including shards that were already absent, because repair has to rebuild those too. The duration is that
+//! amount divided by the given rate. Cross-site traffic is an estimate. It assumes that each stripe is rebuilt on the
+//! site with the most free space, that all new shards stay there, and that the site reads `k` shards once, starting
+//! with its own. A repair that spreads new shards over several sites transfers more.
 //!
-//! **Invariants.** `by_tier`, `within_contract` and `below_contract` each count all stripes of the groups once. Nothing
-//! unreadable is counted as work. Names that the layout does not know are ignored: asking for them is the caller's to refuse.
+//! **Invariants.** `by_tier` counts every stripe of the groups once, and so do `within_contract` and `below_contract`
+//! together. Unreadable stripes are not counted as work. Names that the layout does not contain are ignored; the
+//! caller must reject them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{
-    ByTier, Group, Loss, StripeState, Sums, Tier, VolumeSpace, held,
-    report::{WhatIf, WritesUnder},
-};
-use crate::{
+use pacsvault_model::{
     encryption::content_bytes,
+    health::{
+        ByTier, Group, Loss, StripeState, Sums, Tier, VolumeSpace, held,
+        report::{WhatIf, WritesUnder},
+    },
     ids::{NodeId, ProfileName, SiteName, VolumeId},
     layout::{
         Layout, NodeState, Profile, VolumeState,

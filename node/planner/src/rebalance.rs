@@ -1,27 +1,30 @@
-//! Evening out how full volumes are: which stripes leave which volumes, and where to.
+//! Balances disk usage by choosing which stripes leave which volumes, and where they go.
 //!
-//! **Measure.** A volume should be as full as all together are: its share of the bytes stored is its share of the
-//! capacity. What nodes tell of used bytes lags behind: what was moved off stays used until it is swept, what was moved in
-//! was told moments ago. What the catalog knows does not lag but knows no overhead; scaled by the overhead of all it is a
-//! second estimate. A source is taken to hold the smaller of both, a target the larger.
+//! **Measurement.** Each volume's share of the stored bytes should equal its share of the capacity. The usage that
+//! nodes report lags: a moved shard occupies its source until it is swept, and a report can predate a recent write.
+//! The catalog does not lag but excludes overhead; scaled by the cluster-wide overhead, it gives a second estimate.
+//! The planner uses the smaller estimate for a source and the larger estimate for a target.
 //!
-//! **Quiet.** A move needs a source fuller, or a target emptier, than the mean by more than `rebalance_percent` points; so
-//! a new volume gets its share although nobody else is much too full. Sources shrink to the mean and targets grow to it,
-//! neither crosses it, so no byte moves twice and the total is what was needed.
+//! **Convergence.** A move requires a source above the mean, or a target below it, by more than `rebalance_percent`
+//! percentage points. A new volume therefore receives its share even if no other volume is much too full. Sources
+//! shrink toward the mean and targets grow toward it, and neither crosses it, so no byte moves twice and no more data
+//! moves than necessary.
 //!
-//! **Invariants.** A shift names only groups of which a shard can move to a volume below the mean without weakening any
-//! stripe: where contracts force some sites to be fuller than others, nothing is attempted.
+//! **Invariants.** A shift includes only groups in which a shard can move to a volume below the mean without
+//! weakening any stripe. If durability targets force some sites to be fuller than others, no move is attempted.
 
-use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+};
 
-use super::repair::{Situation, VolumeSpace};
-use super::repair_fate::Facts;
-use super::repair_judge::covers_all;
-use super::{Cause, Group, StripeState, Task, Tier, held};
-use crate::ids::{NodeId, ShardIndex, VolumeId};
-use crate::layout::Layout;
-use crate::layout::survival::strongest;
+use pacsvault_model::{
+    health::{Cause, Group, StripeState, Task, Tier, VolumeSpace, held},
+    ids::{NodeId, ShardIndex, VolumeId},
+    layout::{Layout, survival::strongest},
+};
+
+use crate::{redundancy::covers_all, shard_state::Facts, situation::Situation};
 
 /// Stripes to take off a volume.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -109,7 +112,7 @@ pub fn shift_task(state: &StripeState, from: VolumeId, situation: &Situation<'_>
         volumes[at] = *to;
         covers_all(&strongest(&held(&volumes, state.persisted), k, layout), &before)
     })?;
-    crate::sometimes!("recovery: shard to be moved off a fuller volume");
+    pacsvault_model::sometimes!("recovery: shard to be moved off a fuller volume");
     Some(Task {
         instance: state.instance,
         stripe: state.stripe,

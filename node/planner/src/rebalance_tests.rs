@@ -1,15 +1,20 @@
-//! Rebalance: it converges, moves little more than is needed, and weakens nothing.
+//! Tests that rebalancing converges, moves little more than necessary, and weakens no stripe.
 
 use std::time::Duration;
 
+use pacsvault_model::{
+    health::Sums,
+    ids::{PlacementId, StripeIndex, WallMillis, WriteId},
+    layout::{
+        Failures, NodeState,
+        placement::Placer,
+        testing::{cluster, profile, volume},
+    },
+};
 use proptest::prelude::*;
 
 use super::*;
-use crate::health::{Pace, Sums};
-use crate::ids::{PlacementId, StripeIndex, WallMillis, WriteId};
-use crate::layout::placement::Placer;
-use crate::layout::testing::{cluster, profile, volume};
-use crate::layout::{Failures, NodeState};
+use crate::pace::Pace;
 
 /// A cluster whose stripes are all known.
 struct Store {

@@ -1,24 +1,27 @@
-//! What is to be done about one stripe: the rules of [`super::repair`], applied to what became of its shards.
+//! Decides what to do about one stripe, by applying the rules of [`crate::survey`] to the states of its shards.
 //!
-//! **Invariants.** What is proposed survives all that the stripe survives now; only a drain may give up what exceeds the
-//! contract. Moves that bring nothing are not proposed, so that a planner whose proposals are carried out goes quiet.
+//! The decision considers three kinds of shards in order: missing shards that are not worth waiting for; if none is
+//! missing, shards whose placement violates the durability target; and shards that an operator wants moved.
 //!
-//! **Seen from below.** Which shards are (re)made is decided here in three steps: what is missing and not waited for;
-//! if nothing is missing, what breaks the contract by where it lies; what an operator wants moved.
+//! **Invariants.** The proposed placement survives every failure that the current placement survives, except that a
+//! drain may give up redundancy beyond the durability target. A move without benefit is never proposed, so the
+//! planner converges when its tasks are executed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{
-    Cause, StripeState, Tier, held,
-    repair_fate::{Facts, Fate, Hold},
-    repair_seat::{Choice, Seating},
-};
-use crate::{
+use pacsvault_model::{
+    health::{Cause, StripeState, Tier, held},
     ids::{NodeId, ShardIndex, VolumeId},
     layout::{
-        DurabilityTarget, Failures, NodeState, VolumeState,
+        NodeState, VolumeState,
         survival::{covers, strongest},
     },
+};
+
+use crate::{
+    destinations::{Choice, Seating},
+    redundancy::{better, covers_all},
+    shard_state::{Facts, Fate, Hold},
 };
 
 /// What is to be done.
@@ -49,16 +52,6 @@ pub(super) struct Verdict {
     pub(super) holds: Vec<(Hold, u8)>,
 }
 
-/// True when whoever survives `more` survives `less`.
-pub(super) fn covers_all(more: &[Failures], less: &[Failures]) -> bool {
-    less.iter().all(|&one| covers(more, &DurabilityTarget::one(one))) && (less.is_empty() || !more.is_empty())
-}
-
-/// True when `more` is survived and more than `less`.
-pub(super) fn better(more: &[Failures], less: &[Failures]) -> bool {
-    covers_all(more, less) && !covers_all(less, more)
-}
-
 /// Judges one stripe.
 pub(super) fn judge(state: &StripeState, facts: &Facts<'_>) -> Verdict {
     let (layout, k) = (facts.situation.layout, state.code.data());
@@ -79,7 +72,7 @@ pub(super) fn judge(state: &StripeState, facts: &Facts<'_>) -> Verdict {
     let calm: Vec<_> = all.iter().filter(|one| fates[usize::from(one.shard.0)] != Fate::Suspected).copied().collect();
     let suspected = calm.len() < all.len();
     if tier <= Tier::Distance(0) {
-        crate::sometimes!("recovery: stripe at its last shards repaired without waiting");
+        pacsvault_model::sometimes!("recovery: stripe at its last shards repaired without waiting");
     }
     let urgent = tier <= Tier::Distance(0) || (suspected && Tier::of(&calm, k, layout) <= Tier::Distance(0));
     let settled = |fate: &Fate| matches!(fate, Fate::Here) || (*fate == Fate::Suspected && !urgent);
@@ -112,7 +105,7 @@ impl Plan<'_> {
         if self.below && self.seating.shards(|fate| !fate.present()).is_empty() {
             match self.seating.widened(&leaving) {
                 Some(choice) => {
-                    crate::sometimes!("recovery: shards to be spread anew for their contract");
+                    pacsvault_model::sometimes!("recovery: shards to be spread anew for their contract");
                     return Step::Moves(Cause::Respread, choice.moves);
                 }
                 None => self.hold(Hold::Below(self.seating.state.profile.clone()), 1),
@@ -120,12 +113,12 @@ impl Plan<'_> {
         }
         let spread = self.urgent && self.holds.keys().any(|hold| matches!(hold, Hold::Below(_)));
         if let Some(choice) = spread.then(|| self.seating.safer(&leaving)).flatten() {
-            crate::sometimes!("recovery: stripe at its last node spread as far as it can be");
+            pacsvault_model::sometimes!("recovery: stripe at its last node spread as far as it can be");
             return Step::Moves(Cause::Respread, choice.moves);
         }
         match self.drain(&leaving) {
             Some(choice) => {
-                crate::sometimes!("recovery: shards to be moved off a draining volume");
+                pacsvault_model::sometimes!("recovery: shards to be moved off a draining volume");
                 return Step::Moves(Cause::Drain, choice.moves);
             }
             None if !leaving.is_empty() => self.hold(Hold::Nowhere, leaving.len()),
@@ -221,7 +214,7 @@ fn from_served(state: &StripeState, facts: &Facts<'_>, fates: &[Fate<'_>]) -> Op
     let found = (0..=lost.len()).rev().find_map(|count| seating.choose(&lost[..count]));
     match found.filter(|choice| !choice.moves.is_empty()).or_else(|| seating.returned()) {
         Some(choice) => {
-            crate::sometimes!("recovery: stripe brought off fenced volumes that still give it");
+            pacsvault_model::sometimes!("recovery: stripe brought off fenced volumes that still give it");
             Some((Step::Moves(Cause::Repair, choice.moves), Vec::new()))
         }
         None => Some((Step::Wait, vec![(Hold::OnlyFenced, u8::try_from(lost.len()).unwrap_or(u8::MAX))])),
@@ -267,7 +260,7 @@ fn unreadable(state: &StripeState, facts: &Facts<'_>, fates: &[Fate<'_>]) -> (St
     let here: Vec<(ShardIndex, VolumeId)> = formers.iter().copied().filter(takes).collect();
     let ask = if present + near.len() >= k { near } else { here };
     if (present + returnable < k || present + ask.len() >= k) && !ask.is_empty() {
-        crate::sometimes!("recovery: former holders asked for an unreadable stripe");
+        pacsvault_model::sometimes!("recovery: former holders asked for an unreadable stripe");
         return (Step::Moves(Cause::Repair, ask), Vec::new());
     }
     nodes.extend(formers.iter().filter_map(|(_, volume)| Some(layout.node_of(*volume)?.id)));

@@ -8,11 +8,7 @@ use std::{
 };
 
 use pacsvault_model::{
-    health::{
-        Group, Pace, StripeState, Sums,
-        rebalance::{shift_task, shifts},
-        repair::{Item, Planned, Situation, VolumeSpace, survey, task},
-    },
+    health::{Group, StripeState, Sums, VolumeSpace},
     ids::{
         ClusterId, Incarnation, LayoutVersion, NodeId, PlacementId, SiteName, StripeIndex, VolumeId, WallMillis,
         WriteId,
@@ -21,6 +17,12 @@ use pacsvault_model::{
         DurabilityTarget, Failures, Layout, Node, NodeState, Profile, Roles, Volume, VolumeState,
         profile::ReadPreference,
     },
+};
+use pacsvault_planner::{
+    pace::Pace,
+    rebalance::{Shift, shift_task, shifts},
+    situation::Situation,
+    survey::{Item, Planned, survey, task},
 };
 
 const STRIPES: u64 = 10_000_000;
@@ -168,7 +170,7 @@ impl Cluster {
         let situation = Situation { spaces: &spaces, ..self.situation(&self.layout) };
         let (took, plan) = fastest(rounds, || shifts(&groups, &situation));
         let moved: u64 = plan.iter().map(|shift| shift.shards_bytes).sum();
-        let state = |(shift, number): (&pacsvault_model::health::rebalance::Shift, u128)| {
+        let state = |(shift, number): (&Shift, u128)| {
             let mut state = self.stripe(0, number);
             state.volumes.clone_from(&groups[shift.group].volumes);
             (state, shift.from)

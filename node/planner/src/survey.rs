@@ -1,49 +1,39 @@
-//! The planner of repair: what must be made anew or moved, in which order, and where to. Pure: the same catalog, layout
-//! and silence give the same plan, so a new leader finds the work list again by looking.
+//! Determines which shards must be rebuilt or moved, in which order, and to which volumes. The same catalog, layout
+//! and heartbeat ages always produce the same plan, so a new leader can derive the work list again.
 //!
-//! **What is work.** *Repair*: a shard is not persisted, or its volume does not count. *Respread*: all shards are there,
-//! but so placed that the contract does not hold although it could. *Drain*: a shard lies on a volume that an operator
-//! wants empty.
+//! **Kinds of work.** *Repair*: a shard is not persisted, or its volume is unavailable. *Respread*: all shards are
+//! present, but their placement misses a durability target that could be met. *Drain*: a shard is on a volume that an
+//! operator wants to empty.
 //!
-//! **When.** At once: what is damaged or lost for good, and everything about a stripe that the next node failure would
-//! lose. After `repair_after`: what lies on a node that is down. Not before its nodes are lost: what lies on a site that is
-//! away as a whole, unless its stripe cannot be read meanwhile and former holders of its shards are there: they are asked.
-//! A node that is suspect for `urgent_after`, though others of its site are up, is judged as gone where that leaves a stripe
-//! one failure from loss.
+//! **Timing.** Shards that are damaged or permanently lost are repaired immediately, as are all shards of a stripe
+//! that the next node failure would destroy. Shards on a node that is down are repaired after `repair_after`. Shards
+//! on a site that is entirely unavailable are not repaired until its nodes are declared lost, unless the stripe is
+//! unreadable and volumes that previously held its shards are available; those volumes are then searched. A node that
+//! has been suspect for `urgent_after` while other nodes of its site are up counts as failed for stripes that are
+//! then one failure from loss.
 //!
-//! **Where room is short.** A stripe that no volume with room can bring back to its contract has its shards named where they were
-//! before, if that helps: a copy that still lies there needs no room, also on a volume that is full.
+//! **Low free space.** If no volume with free space can restore a stripe's durability target, its shards are assigned
+//! to their previous volumes where that helps. A copy that still exists there needs no space, even on a full volume.
 //!
-//! **Invariants.** Nothing proposed weakens a stripe, except that a drain may give up what exceeds the contract. What is
-//! held back is told. When every task of a survey is carried out and nothing else changes, the next surveys come to hold
-//! no work but stripes that are lost or cannot be read now.
+//! **Invariants.** No task weakens a stripe, except that a drain may give up redundancy beyond the durability target.
+//! Work that is held back is reported. If every task is executed and nothing else changes, later surveys eventually
+//! contain only stripes that are lost or currently unreadable.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
-use super::repair_fate::{Facts, Fate, Hold};
-use super::repair_judge::{Step, Verdict, judge};
-use super::shortage::{self, Shortage};
-use super::{ByTier, Cause, Group, Pace, StripeState, Sums, Task, Tier};
-use crate::encryption::content_bytes;
-use crate::ids::{NodeId, PlacementId, ProfileName, ShardIndex, SiteName, StripeIndex, VolumeId, WriteId};
-use crate::layout::Layout;
-use crate::layout::profile::Code;
+use pacsvault_model::{
+    encryption::content_bytes,
+    health::{ByTier, Cause, Group, StripeState, Sums, Task, Tier},
+    ids::{NodeId, PlacementId, ProfileName, ShardIndex, SiteName, StripeIndex, VolumeId, WriteId},
+    layout::profile::Code,
+};
 
-pub use super::VolumeSpace;
-
-/// What the planner looks at besides the catalog.
-#[derive(Debug, Clone, Copy)]
-pub struct Situation<'a> {
-    /// The present layout.
-    pub layout: &'a Layout,
-    /// How long each node has been silent; absent when it is heard. A new leader has heard nobody yet.
-    pub silent: &'a BTreeMap<NodeId, Duration>,
-    /// Timings.
-    pub pace: &'a Pace,
-    /// What nodes told last of their volumes; a volume that is absent here is taken to have room.
-    pub spaces: &'a BTreeMap<VolumeId, VolumeSpace>,
-}
+use crate::{
+    capacity::{self, Shortage},
+    decision::{Step, Verdict, judge},
+    shard_state::{Facts, Fate, Hold},
+    situation::Situation,
+};
 
 /// All stored content judged at one moment.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -251,7 +241,7 @@ impl<'a> Surveyor<'a> {
         let mut spare: Vec<u64> = situation.spaces.values().map(|room| room.free_bytes / 2).collect();
         spare.sort_unstable();
         let facts = Facts::of(situation);
-        let cramped = shortage::cramped(&facts);
+        let cramped = capacity::cramped(&facts);
         Self {
             facts,
             cramped,
@@ -347,7 +337,7 @@ impl<'a> Surveyor<'a> {
         }
         self.work.sort_unstable();
         self.survey.work = self.work.iter().map(|&(tier, cause, _, what)| Work { tier, cause, what }).collect();
-        self.survey.shortage.refused = shortage::refused(self.facts.situation.layout);
+        self.survey.shortage.refused = capacity::refused(self.facts.situation.layout);
         self.survey.worst = self.survey.by_tier.0.keys().next().copied();
         self.survey.held_back = self.holds.iter().map(|(hold, sums)| self.facts.held_back(hold, *sums)).collect();
         self.survey
@@ -361,5 +351,5 @@ fn grow(total: &mut Sums, sums: Sums) {
 }
 
 #[cfg(test)]
-#[path = "repair_tests.rs"]
+#[path = "survey_tests.rs"]
 mod tests;

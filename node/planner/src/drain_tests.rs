@@ -1,13 +1,14 @@
-//! Facts about what a drain is told to mean.
+//! Tests of drain plans.
 
-use super::*;
-use crate::{
+use pacsvault_model::{
     ids::PlacementId,
     layout::{
         NodeState,
         testing::{cluster, fence, profile, take_down, volume},
     },
 };
+
+use super::*;
 
 const GIB: u64 = 1 << 30;
 
