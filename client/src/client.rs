@@ -256,8 +256,8 @@ impl Client {
     /// Calls an RPC of the `Governance` or `Buckets` service. The type of the request selects the RPC.
     ///
     /// # Errors
-    /// Returns the RPC's error, or a retryable error if no node responds. The `v1` messages document the requests,
-    /// and the gRPC API reference lists the required roles.
+    /// Returns the RPC's error, or a retryable error if no node responds. The [`v1`](crate::v1) messages document the
+    /// requests, and the gRPC API reference lists the required roles.
     pub async fn call<Q, A>(&self, request: Q) -> Result<A, RequestError>
     where
         Box<Q>: Call<Reply = Box<A>>,

@@ -48,6 +48,12 @@
 //! Dropping the future of a read or a query is always safe. If you drop the future of a change, the change may still
 //! take effect, so treat the outcome as [`Class::Unknown`].
 //!
+//! # Generated types
+//!
+//! Reports, queries and settings, such as those of [`Client::governance`] and [`Client::buckets`], are the generated
+//! Protobuf types in [`v1`]. The schema gains fields over time, so construct these types with `..Default::default()`.
+//! Object keys, stored versions, receipts and commands are validated domain types.
+//!
 //! # Units
 //!
 //! Sizes and offsets are in bytes. Timestamps are in milliseconds since the Unix epoch.
@@ -79,6 +85,8 @@ pub use connection::{NodeResponse, target_of};
 pub use pacsvault_coordinator::{GetQuery, PutHeader};
 /// Reads the UIDs and the searchable attributes of DICOM files.
 pub use pacsvault_dicom as dicom;
+/// The generated Protobuf types that appear in this crate's API.
+pub use pacsvault_model::wire::v1;
 pub use pacsvault_model::{
     catalog::command::Attribute,
     ids::{ObjectKey, Tenant, Uid, VersionNumber},

@@ -1,8 +1,10 @@
 //! The schema: messages of the API, of the log and of the catalog's store, generated from `pacsvault/v1/*.proto`.
 //!
 //! **Invariants.** Nothing is written by hand here besides this file. The schema evolves compatibly only: fields are
-//! added, never renumbered. Each message is declared once. Generated types stop where `core/model` and `core/ports` make types of
-//! their own of them.
+//! added, never renumbered. Each message is declared once.
+//!
+//! Import messages from `pacsvault_model::wire::v1`. The `wire` module states when to use them directly and when to
+//! convert them to domain types.
 //!
 //! With the feature `services` there are also the clients and servers of gRPC.
 

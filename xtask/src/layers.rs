@@ -295,6 +295,29 @@ const IO_WORDS: &[&str] = &["std::fs", "std::net", "std::env", "async fn", "asyn
 /// Files of those crates that implement a port for production, and may.
 const IMPURE_FILES: &[&str] = &["node/volume/src/file_disk.rs"];
 
+/// Directories whose code uses only domain types. `core/model/src/wire/mod.rs` states the rule for generated types.
+const WITHOUT_GENERATED_TYPES: &[&str] = &[
+    "core/coordinator/src",
+    "core/model/src/codec",
+    "core/model/src/layout",
+    "dicom/src",
+    "node/consensus/src",
+    "node/kv/src",
+    "node/planner/src",
+    "node/search/src",
+    "node/volume/src",
+];
+/// The generated types that those directories may name, each with the path in which it is allowed.
+const ALLOWED_GENERATED_TYPES: &[(&str, &str)] = &[
+    // The coordinator only passes the options of an S3 write on to the catalog, which validates them.
+    ("core/coordinator/src", "v1::PutOptions"),
+    // These requests have no domain type, because it would validate nothing.
+    ("node/consensus/src/snapshot.rs", "v1::SnapshotFilesRequest"),
+    ("node/consensus/src/snapshot.rs", "v1::SnapshotReadRequest"),
+];
+/// The files that may re-export the generated module: its definition, its import path and the client's public API.
+const GENERATED_EXPORTS: &[&str] = &["core/model/src/encoding.rs", "core/model/src/wire/mod.rs", "client/src/lib.rs"];
+
 /// Checks every crate.
 pub fn run() -> anyhow::Result<()> {
     let mut faults = Vec::new();
@@ -329,12 +352,62 @@ pub fn run() -> anyhow::Result<()> {
     for dir in workspace.keys().filter(|dir| !CRATES.iter().any(|it| it.dir == dir.as_str())) {
         faults.push(format!("Cargo.toml: crate {dir} is in no layer; add it to xtask/src/layers.rs"));
     }
+    faults.extend(generated_type_faults()?);
     faults.extend(table_faults(&fs::read_to_string(tools::root().join("ARCHITECTURE.md"))?));
     if faults.is_empty() {
         println!("layers: {} crates, every arrow points down", CRATES.len());
         return Ok(());
     }
     bail!("layers:\n  {}", faults.join("\n  "))
+}
+
+/// Reports violations of the rule for generated Protobuf types.
+fn generated_type_faults() -> anyhow::Result<Vec<String>> {
+    let root = tools::root();
+    let missing = WITHOUT_GENERATED_TYPES.iter().filter(|dir| !root.join(dir).is_dir());
+    let mut faults: Vec<String> = missing.map(|dir| format!("xtask/src/layers.rs: {dir} does not exist")).collect();
+    for it in CRATES.iter().filter(|it| it.name != "xtask") {
+        let sources = root.join(it.dir).join("src");
+        if !sources.is_dir() {
+            continue;
+        }
+        for path in tools::files(&sources, "rs")? {
+            let shown = path.strip_prefix(&root)?.display().to_string();
+            faults.extend(generated_type_faults_in(&shown, &fs::read_to_string(&path)?));
+        }
+    }
+    Ok(faults)
+}
+
+/// Checks one source file, up to its test module. `path` is relative to the repository.
+fn generated_type_faults_in(path: &str, text: &str) -> Vec<String> {
+    let before_tests = text.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default();
+    let lines: Vec<&str> = before_tests.lines().map(|line| line.split("//").next().unwrap_or_default()).collect();
+    let mut code = lines.join("\n");
+    for (_, name) in ALLOWED_GENERATED_TYPES.iter().filter(|(dir, _)| path.starts_with(dir)) {
+        code = code.replace(name, "");
+    }
+    let mut faults = Vec::new();
+    if WITHOUT_GENERATED_TYPES.iter().any(|dir| path.starts_with(dir)) && code.contains("v1::") {
+        faults.push(format!("{path}: names a generated type; convert it to a domain type where it is decoded"));
+    }
+    if GENERATED_EXPORTS.contains(&path) {
+        return faults;
+    }
+    for statement in code.split(';') {
+        let words: Vec<&str> = statement.split(|it: char| !it.is_alphanumeric() && it != '_').collect();
+        if !words.contains(&"v1") {
+            continue;
+        }
+        if words.windows(2).any(|pair| pair == ["pub", "use"]) {
+            faults.push(format!("{path}: re-exports a generated type; import it from pacsvault_model::wire::v1"));
+        }
+        let names_stub = words.iter().any(|word| word.ends_with("_client") || word.ends_with("_server"));
+        if words.contains(&"pacsvault_proto") && (!names_stub || words.contains(&"self")) {
+            faults.push(format!("{path}: imports messages from pacsvault_proto; use pacsvault_model::wire::v1"));
+        }
+    }
+    faults
 }
 
 /// Reports files that Cargo would compile and link as additional integration test binaries.
@@ -442,6 +515,26 @@ mod tests {
         assert_eq!(table_row("| `pacsvault-cli` | `cli/` | The command |"), Some(("cli", "cli")));
         assert_eq!(table_row("| `Disk` | `node/volume/` | no crate |"), None);
         assert_eq!(table_faults("").len(), CRATES.len());
+    }
+
+    #[test]
+    fn storage_algorithms_cannot_name_generated_types() {
+        let faults = |path, text| generated_type_faults_in(path, text).len();
+        assert_eq!(faults("node/volume/src/lib.rs", "fn put(header: v1::ShardHeader) {}"), 1);
+        assert_eq!(faults("node/volume/src/lib.rs", "/// Stored as a `v1::ShardHeader`."), 0);
+        assert_eq!(faults("node/volume/src/lib.rs", "fn put(options: v1::PutOptions) {}"), 1);
+        assert_eq!(faults("core/coordinator/src/lib.rs", "fn put(options: v1::PutOptions) {}"), 0);
+        assert_eq!(faults("cli/src/main.rs", "fn show(report: v1::JobReport) {}"), 0);
+    }
+
+    #[test]
+    fn generated_types_have_one_import_path() {
+        let faults = |text| generated_type_faults_in("client/src/admin.rs", text).len();
+        assert_eq!(faults("use pacsvault_model::wire::v1;"), 0);
+        assert_eq!(faults("use pacsvault_proto::v1::archive_client::ArchiveClient;"), 0);
+        assert_eq!(faults("use pacsvault_proto::v1;"), 1);
+        assert_eq!(faults("use pacsvault_proto::v1::{self, archive_client::ArchiveClient};"), 1);
+        assert_eq!(faults("pub use pacsvault_model::{\n    wire::v1::TierState as State,\n};"), 1);
     }
 
     #[test]

@@ -1,12 +1,35 @@
-//! Messages of the schema (`proto/pacsvault/v1`) to types of this crate and back: one conversion each way, for the API, the log, the
-//! catalog's records and receipts alike.
+//! The generated Protobuf types ([`v1`]), and their conversions to and from domain types.
 //!
-//! **Invariants.**
-//! - Every field of a message is checked where it becomes a type; a violation names its field ([`Invalid`]). Both directions are
-//!   inverse for values that the types can hold.
-//! - What is applied or stored begins with a format byte and is read *strictly* ([`open`]): an unknown format, command or field is an
-//!   error, because a replica that skips what it does not know diverges. What only travels is read leniently by whoever decodes the
-//!   message, so that nodes of neighbouring versions understand each other.
+//! # Generated types and domain types
+//!
+//! `proto/pacsvault/v1` defines every wire message and stored record once. The following rule determines whether code
+//! uses the generated type or a domain type.
+//!
+//! 1. **A message has a domain type only if that type adds something**: validation, typed identifiers and enums, or
+//!    methods that algorithms use. Commands, commit records, shard headers, the layout and the requests of the data
+//!    path are examples. The message is converted at the boundary where it is decoded. A large message can be wrapped
+//!    instead of copied, as in [`Policy`](crate::policy::Policy).
+//! 2. **Every other message is used directly**, and has no hand-written copy. This applies to reports, to the records
+//!    that the catalog stores for its features, and to most requests of the `Governance` and `Buckets` services.
+//! 3. **A generated value is not validated.** The code that acts on one of its fields checks that field first, with
+//!    [`text`], [`fixed`] or [`parse`] where they apply. For a request, this is the RPC handler. For a message inside
+//!    a command, it is the catalog feature that applies the command.
+//! 4. **The storage algorithms name only domain types.** These are the erasure code, layout and placement, volumes, the
+//!    coordinator, consensus and the repair planner, among others. `xtask/src/layers.rs` has the list and its three
+//!    exceptions.
+//! 5. **Generated types have one import path**, `pacsvault_model::wire::v1`, and are never re-exported individually, so
+//!    a reader can recognize them. Only the gRPC clients and servers come from `pacsvault_proto`. Inside this crate,
+//!    modules below `wire` use `crate::encoding::v1`. For applications, `pacsvault_client` re-exports the whole module.
+//!
+//! `cargo xtask layers` checks points 4 and 5.
+//!
+//! # Invariants
+//!
+//! - A conversion to a domain type checks every field, and a violation names its field ([`Invalid`]). The two
+//!   directions are inverses for all values that the domain type can hold.
+//! - Data that is applied or stored begins with a format byte and is read strictly ([`open`]). An unknown format,
+//!   command or field is an error, because a replica that skipped it would diverge. Messages that are only transmitted
+//!   are read leniently, so that nodes of adjacent versions can communicate.
 //! - Encoding is deterministic.
 
 mod command;
