@@ -2,12 +2,12 @@
 
 use pacsvault_coordinator::Coordinator;
 use pacsvault_model::{
-    catalog::{
-        Command, CommittedVersion, Outcome,
-        buckets::{Change, Kind},
-    },
+    catalog::{Command, CommittedVersion, Outcome, buckets::Change},
     ids::{Extent, Tenant},
-    wire::{parse, v1},
+    wire::{
+        parse,
+        v1::{self, bucket_change::Kind},
+    },
 };
 use pacsvault_ports::peer::{Class, ErrorCode, RequestError, accepted};
 

@@ -24,13 +24,13 @@ use pacsvault_model::{
     layout::Layout,
     limits::MESSAGE_BYTES_MAX,
     receipt::Receipt,
-    wire::{Invalid, parse},
+    wire::{Invalid, parse, v1},
 };
 use pacsvault_ports::{
     BoxFuture,
     peer::{Class, ErrorCode, Freshness, List, ListPage, Lookup, RequestError, Target},
 };
-use pacsvault_proto::v1::{self, archive_client::ArchiveClient};
+use pacsvault_proto::v1::archive_client::ArchiveClient;
 use pacsvault_transport::{
     fault::fault_of,
     thin::{Channel, ThinDownload},

@@ -19,12 +19,12 @@ use pacsvault_catalog::{Overlay, buckets::listing, objects};
 use pacsvault_model::{
     catalog::{
         Command,
-        buckets::{Change, Kind, Put},
+        buckets::{Change, Put},
         command::Attribute,
     },
     ids::Extent,
     limits::LIST_ROWS_MAX,
-    wire::v1,
+    wire::v1::{self, bucket_change::Kind},
 };
 use pacsvault_ports::{kv::Durability, peer::Scope};
 

@@ -6,12 +6,9 @@ use std::sync::Arc;
 
 use pacsvault_client::Client;
 use pacsvault_model::{
-    catalog::{
-        Command,
-        buckets::{Change, Kind},
-    },
+    catalog::{Command, buckets::Change},
     ids::Extent,
-    wire::v1::{self, update_version},
+    wire::v1::{self, bucket_change::Kind, update_version},
 };
 use pacsvault_ports::peer::{ErrorCode, RequestError};
 

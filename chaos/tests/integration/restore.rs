@@ -16,16 +16,11 @@ use pacsvault_chaos::{
 };
 use pacsvault_coordinator::{Coordinator, GetQuery, PutHeader};
 use pacsvault_model::{
-    catalog::{
-        Command,
-        buckets::{Change, Kind},
-        command::Govern,
-        history::Point,
-    },
+    catalog::{Command, buckets::Change, command::Govern, history::Point},
     ids::{Extent, ObjectKey, VersionNumber, WallMillis},
     policy::Policy,
     receipt::Receipt,
-    wire::v1,
+    wire::v1::{self, bucket_change::Kind},
 };
 use pacsvault_ports::peer::{Class, Freshness, accepted};
 

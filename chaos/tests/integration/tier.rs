@@ -14,11 +14,14 @@ use pacsvault_chaos::{
 };
 use pacsvault_coordinator::{Coordinator, GetQuery, Packing, PutHeader, ShardFinding};
 use pacsvault_model::{
-    catalog::{Command, CommittedVersion, command::Govern, tiering::State},
+    catalog::{Command, CommittedVersion, command::Govern},
     ids::{Extent, ObjectKey},
     origin::{Origin, Principal, RequestId},
     policy::Policy,
-    wire::{Proposal, v1},
+    wire::{
+        Proposal,
+        v1::{self, TierState},
+    },
 };
 use pacsvault_ports::peer::{PeerExt, accepted};
 
@@ -66,7 +69,7 @@ async fn reads(client: &Coordinator, number: u64, from: usize) -> bool {
 }
 
 /// Waits until all studies are in this state, and answers the records of these objects.
-async fn until_all(cluster: &Cluster, state: State, stored: &[u64]) -> Vec<CommittedVersion> {
+async fn until_all(cluster: &Cluster, state: TierState, stored: &[u64]) -> Vec<CommittedVersion> {
     let end = cluster.sim.now() + ARRIVES_WITHIN;
     loop {
         cluster.sim.wait(Duration::from_secs(1)).await;
@@ -110,7 +113,7 @@ async fn play(sim: Sim, cluster: Arc<Cluster>) -> usize {
     let (records, _) =
         audit::page(cluster.newest().expect("a replica").view().as_ref(), None, 0..log_size(&cluster)).expect("a log");
 
-    let cold = until_all(&cluster, State::Cold, &stored).await;
+    let cold = until_all(&cluster, TierState::Cold, &stored).await;
     assert!(cold.iter().all(|one| Packing::of(&one.commit) == Packing::Compressed));
     // What they were is swept by then.
     sim.wait(Duration::from_secs(30)).await;
@@ -119,12 +122,12 @@ async fn play(sim: Sim, cluster: Arc<Cluster>) -> usize {
         assert!(!checks.iter().any(|check| matches!(check.finding, ShardFinding::Damaged(_))), "{checks:?}");
     }
     set_tier(&cluster, 1, None).await;
-    for state in [State::Cold, State::Hot] {
+    for state in [TierState::Cold, TierState::Hot] {
         for number in &stored {
             // Some simulated clients lose messages of their own.
             assert!(reads(&client, *number, 0).await || reads(&client, *number, 0).await, "{state:?} {number} is gone");
         }
-        let hot = until_all(&cluster, State::Hot, &stored).await;
+        let hot = until_all(&cluster, TierState::Hot, &stored).await;
         assert!(
             hot.iter()
                 .all(|one| Packing::of(&one.commit) == Packing::Plain && one.commit.profile.as_str() == "standard")

@@ -7,11 +7,11 @@ use pacsvault_client::Client;
 use pacsvault_model::{
     catalog::{
         command::Govern,
-        tiering::{State, Step, word},
+        tiering::{Step, word},
     },
     ids::{Extent, ProfileName},
     layout::{Layout, Profile, survival::covers},
-    wire::v1,
+    wire::v1::{self, TierState},
 };
 use pacsvault_ports::peer::ErrorCode;
 use serde_json::{Value, json};
@@ -56,7 +56,7 @@ pub async fn run(context: &Context, command: Tier) -> Result<(), Failure> {
         Tier::Recall { studies, all: false, wait, .. } => send(out, &client, &named(studies), Step::Recall, wait).await,
         Tier::Recall { yes, wait, .. } => {
             let mut all = not_hot(&client).await?;
-            all.retain(|one| record(one).state() != State::Recalling);
+            all.retain(|one| record(one).state() != TierState::Recalling);
             let more: u64 = all.iter().map(|one| saved(record(one).bytes.unwrap_or_default())).sum();
             out.either(&json!({"studies": all.len(), "additional_bytes": more}), || {
                 format!("Studies to recall: {}. Additional disk space required: {}.", all.len(), size_text(more))
@@ -100,8 +100,8 @@ fn with_sizes(standing: &v1::RetentionStatus) -> Value {
 pub fn words(standing: &v1::RetentionStatus) -> String {
     let it = record(standing);
     match (it.state(), standing.pinned_profile.as_str()) {
-        (State::Hot, "") => "Tier: hot".to_owned(),
-        (State::Hot, profile) => {
+        (TierState::Hot, "") => "Tier: hot".to_owned(),
+        (TierState::Hot, profile) => {
             format!("Tier: hot (pinned to profile {profile}, so it does not move to the cold tier)")
         }
         (state, _) => format!("Tier: {} since {} (readable)", word(state), time_text(it.since_millis)),
@@ -119,7 +119,7 @@ async fn standing(client: &Client, study: &Extent) -> Result<v1::RetentionStatus
 async fn not_hot(client: &Client) -> Result<Vec<v1::RetentionStatus>, Failure> {
     let mut all = Vec::new();
     let keep = |one: v1::RetentionStatus| {
-        if record(&one).state() != State::Hot {
+        if record(&one).state() != TierState::Hot {
             all.push(v1::RetentionStatus {
                 scope: one.scope,
                 tier: one.tier,
@@ -220,7 +220,11 @@ async fn set(
 
 /// Sends studies on their way, and perhaps waits until they are there.
 async fn send(out: Out, client: &Client, studies: &[Extent], step: Step, wait: bool) -> Result<(), Failure> {
-    let (way, end) = if step == Step::Freeze { (State::Cooling, State::Cold) } else { (State::Recalling, State::Hot) };
+    let (way, end) = if step == Step::Freeze {
+        (TierState::Cooling, TierState::Cold)
+    } else {
+        (TierState::Recalling, TierState::Hot)
+    };
     let bar = out.count_bar(studies.len() as u64);
     for study in studies {
         client.governance().execute(&[Govern::Tier(study.clone(), step.clone()).into()]).await?;

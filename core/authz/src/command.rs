@@ -193,7 +193,7 @@ fn governance_rule(command: &Govern) -> CommandRule<'_> {
 
 fn bucket_rule(change: &buckets::Change) -> CommandRule<'_> {
     use Route::{AnyNode, DirectToLeader};
-    use buckets::Kind;
+    use v1::bucket_change::Kind;
 
     let resource = Resource::Scope(&change.extent);
     let one = |permission| Requirement::One(permission, resource);

@@ -19,10 +19,10 @@ use pacsvault_model::{
     },
     limits::LIST_ROWS_MAX,
     origin::Principal,
-    wire::{Invalid, failures_messages, fixed, on_behalf_of, optional_text, parse, raw, required, text, version},
+    wire::{Invalid, failures_messages, fixed, on_behalf_of, optional_text, parse, raw, required, text, v1, version},
 };
 use pacsvault_ports::peer::{Class, ErrorCode, Freshness, List, Lookup, RequestError, Scope, Service};
-use pacsvault_proto::v1::{self, archive_server::Archive};
+use pacsvault_proto::v1::archive_server::Archive;
 use tokio::time::timeout;
 use tonic::{Request, Response, Status, Streaming};
 

@@ -283,7 +283,7 @@ fn parse_prefix(frames: &mut Frames, limit_bytes: usize) -> Result<usize, ReadEr
 
 #[cfg(test)]
 mod tests {
-    use pacsvault_proto::v1;
+    use pacsvault_model::wire::v1;
 
     use super::*;
 

@@ -16,13 +16,13 @@ use pacsvault_coordinator::{GetQuery, PutHeader};
 use pacsvault_model::{
     ids::{Digest, VersionNumber},
     limits::MESSAGE_BYTES_MAX,
-    wire::{fixed, raw},
+    wire::{fixed, raw, v1},
 };
 use pacsvault_ports::{
     BoxFuture,
     peer::{Class, ErrorCode, Lane, RequestError, Target},
 };
-use pacsvault_proto::v1::{self, archive_client::ArchiveClient};
+use pacsvault_proto::v1::archive_client::ArchiveClient;
 use pacsvault_security::tls::SERVER_NAME;
 use tonic::{Status, Streaming};
 

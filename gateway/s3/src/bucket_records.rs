@@ -3,9 +3,9 @@
 //! The bucket, object and multipart operations all use this module.
 
 use pacsvault_model::{
-    catalog::buckets::{Kind, SETTING_BYTES_MAX},
+    catalog::buckets::SETTING_BYTES_MAX,
     ids::STUDIES,
-    wire::v1,
+    wire::v1::{self, bucket_change::Kind},
 };
 use pacsvault_ports::peer::ErrorCode;
 use s3s::{S3Error, S3ErrorCode, S3Result, s3_error, xml};

@@ -1,6 +1,9 @@
 //! The bucket operations: create, list and delete buckets, and configure their versioning, tags and encryption.
 
-use pacsvault_model::{catalog::buckets::Kind, ids::STUDIES, wire::v1};
+use pacsvault_model::{
+    ids::STUDIES,
+    wire::v1::{self, bucket_change::Kind},
+};
 use s3s::{S3ErrorCode, S3Result, dto, s3_error};
 
 use crate::{

@@ -8,11 +8,11 @@ use std::time::Duration;
 use futures::{StreamExt, stream};
 use pacsvault_authz::{Permission, policy::bucket_grants_allow};
 use pacsvault_model::{
-    catalog::{Command, CommittedVersion, Outcome, buckets::Kind},
+    catalog::{Command, CommittedVersion, Outcome},
     documents::DELETE_MARKER,
     ids::ObjectKey,
     limits::{COMMANDS_PER_ENTRY_MAX, LIST_ROWS_MAX},
-    wire::v1,
+    wire::v1::{self, bucket_change::Kind},
 };
 use pacsvault_ports::peer::accepted;
 use s3s::{S3ErrorCode, S3Result, dto, s3_error};

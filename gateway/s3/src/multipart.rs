@@ -17,13 +17,13 @@ use futures::{StreamExt, TryStreamExt, stream};
 use pacsvault_model::{
     catalog::{
         CommittedVersion,
-        buckets::{Kind, PARTS_MAX, common_prefix, parts_prefix},
+        buckets::{PARTS_MAX, common_prefix, parts_prefix},
     },
     documents::SCRATCH,
     encryption::content_bytes,
     ids::{ObjectKey, WriteId},
     limits::{LIST_ROWS_MAX, STRIPE_BYTES_MAX, STRIPES_MAX},
-    wire::v1,
+    wire::v1::{self, bucket_change::Kind},
 };
 use pacsvault_ports::trail::Trail;
 use s3s::{

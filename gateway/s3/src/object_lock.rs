@@ -3,8 +3,8 @@
 //! This module validates and converts requests. The cluster enforces the locks.
 
 use pacsvault_model::{
-    catalog::{CommittedVersion, buckets::Kind},
-    wire::v1::{self, update_version},
+    catalog::CommittedVersion,
+    wire::v1::{self, bucket_change::Kind, update_version},
 };
 use s3s::{S3ErrorCode, S3Result, dto, s3_error};
 

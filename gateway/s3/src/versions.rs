@@ -3,9 +3,9 @@
 //! **Invariant.** Every lookup is linearizable, so all gateways return the same result.
 
 use pacsvault_model::{
-    catalog::{CommittedVersion, buckets::Kind},
+    catalog::CommittedVersion,
     ids::{ObjectKey, STUDIES, VersionNumber},
-    wire::v1::{self, update_version},
+    wire::v1::{self, bucket_change::Kind, update_version},
 };
 use pacsvault_ports::peer::{Class, Freshness};
 use s3s::{S3ErrorCode, S3Result, s3_error};

@@ -16,13 +16,16 @@ use pacsvault_model::{
     catalog::{
         CommitRecord, Error, Outcome, Rejection, View,
         audit::Accessed,
-        tiering::{State, Step, word},
+        tiering::{Step, word},
     },
     ids::{Extent, ProfileName, Tenant, Uid, WallMillis},
     layout::Layout,
     origin::Origin,
     policy::{Policy, kind_of},
-    wire::{frame, open, text, v1},
+    wire::{
+        frame, open, text,
+        v1::{self, TierState},
+    },
 };
 
 use crate::{
@@ -53,7 +56,7 @@ pub fn sums(view: &dyn View, tenant: Option<&Tenant>) -> Result<v1::TierTotals, 
 }
 
 /// Up to `limit` studies behind `after` that are cooling, or that are being recalled.
-pub fn moving(view: &dyn View, state: State, after: Option<&Extent>, limit: usize) -> Result<Vec<Extent>, Error> {
+pub fn moving(view: &dyn View, state: TierState, after: Option<&Extent>, limit: usize) -> Result<Vec<Extent>, Error> {
     let start = Table::TierMoving.key(&[&[state as u8]]);
     let (first, to) = keys::within(start.clone());
     let from = after.map_or(first, |study| keys::after(moving_key(state, study)));
@@ -102,18 +105,18 @@ fn studies_read<'a>(origin: &Origin, accessed: &'a Accessed) -> &'a [Extent] {
 }
 
 fn is_away(record: &v1::TierRecord) -> bool {
-    matches!(record.state(), State::Cooling | State::Cold)
+    matches!(record.state(), TierState::Cooling | TierState::Cold)
 }
 
-fn is_moving(state: State) -> bool {
-    matches!(state, State::Cooling | State::Recalling)
+fn is_moving(state: TierState) -> bool {
+    matches!(state, TierState::Cooling | TierState::Recalling)
 }
 
 fn may_cool(view: &dyn View, study: &Extent, known: &v1::TierRecord, horizon: WallMillis) -> Result<bool, Error> {
-    Ok(known.state() == State::Hot && known.used_millis <= horizon.0 && pinned(view, study)?.is_none())
+    Ok(known.state() == TierState::Hot && known.used_millis <= horizon.0 && pinned(view, study)?.is_none())
 }
 
-fn moving_key(state: State, study: &Extent) -> Vec<u8> {
+fn moving_key(state: TierState, study: &Extent) -> Vec<u8> {
     Table::TierMoving.key(&[&[state as u8], &name(study)])
 }
 
@@ -134,9 +137,9 @@ fn joined(one: &v1::TierTotals, other: &v1::TierTotals, join: fn(u64, u64) -> u6
 /// What one study adds to the sums. A cold one of which all is deleted adds nothing.
 fn share(record: &v1::TierRecord) -> v1::TierTotals {
     v1::TierTotals {
-        cooling: (record.state() == State::Cooling).into(),
+        cooling: (record.state() == TierState::Cooling).into(),
         cold: record.bytes.is_some_and(|bytes| bytes.stored_bytes > 0).into(),
-        recalling: (record.state() == State::Recalling).into(),
+        recalling: (record.state() == TierState::Recalling).into(),
         bytes: record.bytes,
     }
 }
@@ -166,7 +169,7 @@ fn store(overlay: &mut Overlay<'_>, study: &Extent, old: &v1::TierRecord, new: &
 }
 
 /// The same study at the beginning of a turn in `state`.
-fn turned(record: &v1::TierRecord, state: State, now: WallMillis) -> v1::TierRecord {
+fn turned(record: &v1::TierRecord, state: TierState, now: WallMillis) -> v1::TierRecord {
     let since_millis = if record.state() == state { record.since_millis } else { now.0 };
     v1::TierRecord {
         state: state.into(),
@@ -179,15 +182,15 @@ fn turned(record: &v1::TierRecord, state: State, now: WallMillis) -> v1::TierRec
 
 /// Versions of a study have come or gone. If it is away, the leader looks at it again.
 pub(crate) fn note_changed(overlay: &mut Overlay<'_>, study: &Extent, now: WallMillis) -> Result<(), Error> {
-    send_on(overlay, study, State::Cooling, now)
+    send_on(overlay, study, TierState::Cooling, now)
 }
 
 /// An operator has given a study a profile: that ends its time in the cold.
 fn note_pinned(overlay: &mut Overlay<'_>, study: &Extent, now: WallMillis) -> Result<(), Error> {
-    send_on(overlay, study, State::Recalling, now)
+    send_on(overlay, study, TierState::Recalling, now)
 }
 
-fn send_on(overlay: &mut Overlay<'_>, study: &Extent, state: State, now: WallMillis) -> Result<(), Error> {
+fn send_on(overlay: &mut Overlay<'_>, study: &Extent, state: TierState, now: WallMillis) -> Result<(), Error> {
     let old = record(overlay, study)?;
     if is_away(&old) { store(overlay, study, &old, &turned(&old, state, now)) } else { Ok(()) }
 }
@@ -202,7 +205,7 @@ pub(crate) fn note_recoded(
     let old = record(overlay, &study)?;
     let noted = old.hot_profile.parse().ok().and_then(|name: ProfileName| layout.profiles.get(&name));
     let is_dearest = noted.is_none_or(|noted| noted.code.is_cheaper_than(from.code));
-    if old.state() == State::Cooling && from.profile != to.profile && is_dearest {
+    if old.state() == TierState::Cooling && from.profile != to.profile && is_dearest {
         store(overlay, &study, &old, &v1::TierRecord { hot_profile: from.profile.to_string(), ..old.clone() })?;
     }
     Ok(())
@@ -233,7 +236,7 @@ pub(crate) fn note_used(txn: &mut Txn<'_, '_>, study: &Extent) -> Result<(), Err
     if study.study().is_none() || (!has_tier && old == v1::TierRecord::default()) {
         return Ok(());
     }
-    let new = if is_away(&old) { turned(&old, State::Recalling, txn.at.time) } else { old.clone() };
+    let new = if is_away(&old) { turned(&old, TierState::Recalling, txn.at.time) } else { old.clone() };
     change_tier(txn, study, &old, &v1::TierRecord { used_millis: txn.at.time.0, ..new })
 }
 
@@ -250,7 +253,7 @@ pub(crate) fn apply(txn: &mut Txn<'_, '_>, study: &Extent, step: &Step) -> Resul
     let (layout, policy, old) = (txn.layout, txn.policy, record(txn.overlay, study)?);
     let changed = || Stop::from(Rejection::Changed(format!("study {study}")));
     let profile = policy.cold_profile(study.tenant.as_str()).unwrap_or_else(|| layout.default_profile.clone());
-    let cooling = v1::TierRecord { cold_profile: profile.to_string(), ..turned(&old, State::Cooling, txn.at.time) };
+    let cooling = v1::TierRecord { cold_profile: profile.to_string(), ..turned(&old, TierState::Cooling, txn.at.time) };
     let new = match (step, old.state()) {
         (Step::Freeze, _) => match pinned(txn.overlay, study)? {
             None => cooling,
@@ -269,16 +272,16 @@ pub(crate) fn apply(txn: &mut Txn<'_, '_>, study: &Extent, step: &Step) -> Resul
         }
         // Of a hot one too: what came out of the trash, or a catalog that was made again, may hide cold versions.
         (Step::Recall, _) => {
-            v1::TierRecord { used_millis: txn.at.time.0, ..turned(&old, State::Recalling, txn.at.time) }
+            v1::TierRecord { used_millis: txn.at.time.0, ..turned(&old, TierState::Recalling, txn.at.time) }
         }
-        (Step::Arrive(turn, bytes), State::Cooling) if *turn == old.generation => {
-            v1::TierRecord { bytes: Some(*bytes), ..turned(&old, State::Cold, txn.at.time) }
+        (Step::Arrive(turn, bytes), TierState::Cooling) if *turn == old.generation => {
+            v1::TierRecord { bytes: Some(*bytes), ..turned(&old, TierState::Cold, txn.at.time) }
         }
-        (Step::Arrive(turn, _), State::Recalling) if *turn == old.generation => {
+        (Step::Arrive(turn, _), TierState::Recalling) if *turn == old.generation => {
             // What is in the trash has not come back with it.
             let is_whole = trash::trashed(txn.overlay, study)?.is_empty();
             let hot_profile = if is_whole { String::new() } else { old.hot_profile.clone() };
-            v1::TierRecord { hot_profile, cold_profile: String::new(), ..turned(&old, State::Hot, txn.at.time) }
+            v1::TierRecord { hot_profile, cold_profile: String::new(), ..turned(&old, TierState::Hot, txn.at.time) }
         }
         (Step::Arrive(..), _) => return Err(changed()),
     };

@@ -14,15 +14,16 @@ use bytes::Bytes;
 use hyper_util::rt::TokioIo;
 use pacsvault_coordinator::{Coordinator, Options, PutHeader};
 use pacsvault_keys::{Keys, file::KEYRING};
-use pacsvault_model::ids::{Digest, ObjectKey, WallMillis};
+use pacsvault_model::{
+    ids::{Digest, ObjectKey, WallMillis},
+    wire::v1::{self, put_request::Part},
+};
 use pacsvault_ports::{
     BoxFuture,
     env::{Env, Job, MonoTime},
     peer::{Class, ErrorCode, Peer, Request, RequestError, Target},
 };
-use pacsvault_proto::v1::{
-    self, admin_client::AdminClient, archive_client::ArchiveClient, catalog_client::CatalogClient, put_request::Part,
-};
+use pacsvault_proto::v1::{admin_client::AdminClient, archive_client::ArchiveClient, catalog_client::CatalogClient};
 use pacsvault_runtime::{TokioEnv, wall_now};
 use pacsvault_security::{Authority, Credentials, tls};
 use pacsvault_testkit::{

@@ -6,13 +6,13 @@ use pacsvault_coordinator::{GetQuery, PutHeader};
 use pacsvault_model::{
     catalog::{
         CommittedVersion,
-        buckets::{Kind, parts_prefix},
+        buckets::parts_prefix,
         command::{Attribute, Govern},
         history::Point,
     },
     documents::{DELETE_MARKER, SCRATCH},
     ids::{Extent, VersionNumber},
-    wire::v1,
+    wire::v1::{self, bucket_change::Kind},
 };
 use pacsvault_ports::{
     peer::{ErrorCode, Freshness},

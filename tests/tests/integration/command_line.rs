@@ -19,9 +19,9 @@ use pacsvault_client::{
 use pacsvault_coordinator::PutHeader;
 use pacsvault_harness::output;
 use pacsvault_model::{
-    catalog::buckets::{Kind, parts_prefix},
+    catalog::buckets::parts_prefix,
     documents::{DELETE_MARKER, SCRATCH},
-    wire::v1,
+    wire::v1::{self, bucket_change::Kind},
 };
 use pacsvault_testkit::{TestCluster, disk::rot, refusal::says};
 use serde_json::Value;

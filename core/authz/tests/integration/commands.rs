@@ -101,14 +101,14 @@ fn report(retired: bool) -> Command {
     Govern::Report(Report::try_from(message).expect("the report is valid")).into()
 }
 
-fn change(kind: buckets::Kind) -> Command {
+fn change(kind: v1::bucket_change::Kind) -> Command {
     let extent = Extent::of_bucket(&tenant(), "tapes".parse().expect("the name is valid"));
     Command::Bucket(Box::new(buckets::Change { extent, kind }))
 }
 
 fn legal_hold(enabled: bool, bypass_governance: bool) -> Command {
     let kind = Some(v1::update_version::Kind::LegalHold(enabled));
-    change(buckets::Kind::UpdateVersion(v1::UpdateVersion { version: None, kind, bypass_governance }))
+    change(v1::bucket_change::Kind::UpdateVersion(v1::UpdateVersion { version: None, kind, bypass_governance }))
 }
 
 /// Formats a permission as `action:roles`, followed by `!` if it is destructive.
@@ -240,7 +240,7 @@ fn governance_commands_match_the_table() {
 
 #[test]
 fn bucket_commands_match_the_table() {
-    use buckets::Kind;
+    use v1::bucket_change::Kind;
 
     let settings = "ngo AnyNode set-bucket:curator! bucket";
     let delete = "ngo DirectToLeader delete:curator! bypass-governance:operator! bucket";

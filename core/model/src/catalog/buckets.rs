@@ -2,8 +2,6 @@
 
 use crate::{catalog::record::CommitRecord, encoding::v1, ids::Extent};
 
-pub use crate::encoding::v1::bucket_change::Kind;
-
 /// How the names of the vault's own objects in a bucket begin.
 pub const RESERVED: &str = ".pacsvault/";
 /// Most parts of an upload: that of S3.
@@ -28,7 +26,7 @@ pub struct Change {
     /// A bucket.
     pub extent: Extent,
     /// What is changed.
-    pub kind: Kind,
+    pub kind: v1::bucket_change::Kind,
 }
 
 impl Eq for Change {}

@@ -2,8 +2,6 @@
 
 use crate::encoding::v1;
 
-pub use crate::encoding::v1::TierState as State;
-
 /// What moves a study on.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Step {
@@ -18,11 +16,11 @@ pub enum Step {
 }
 
 /// A state, as people and the audit log call it.
-pub fn word(state: State) -> &'static str {
+pub fn word(state: v1::TierState) -> &'static str {
     match state {
-        State::Hot => "hot",
-        State::Cooling => "cooling",
-        State::Cold => "cold",
-        State::Recalling => "recalling",
+        v1::TierState::Hot => "hot",
+        v1::TierState::Cooling => "cooling",
+        v1::TierState::Cold => "cold",
+        v1::TierState::Recalling => "recalling",
     }
 }

@@ -28,13 +28,14 @@ use pacsvault_model::{
     limits::CHUNK_BYTES,
     origin::{Origin, Principal},
     shard::{DurableShard, ShardHeader, ShardId},
+    wire::v1,
 };
 use pacsvault_ports::{
     BoxFuture,
     peer::{Class, ErrorCode, Found, ListPage, Peer, Reply, Request, RequestError, Scope, ShardData, Target},
     trail::{RequestId, Trail, current_request},
 };
-use pacsvault_proto::v1::{self, archive_client::ArchiveClient};
+use pacsvault_proto::v1::archive_client::ArchiveClient;
 use pacsvault_runtime::TokioEnv;
 use pacsvault_security::Role;
 use pacsvault_transport::{ThinArchive, ThinDownload, TonicPeer};

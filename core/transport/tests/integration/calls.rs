@@ -14,13 +14,13 @@ use pacsvault_model::{
     layout::{Roles, VolumeState},
     limits::MESSAGE_BYTES_MAX,
     origin::{Origin, RequestId},
-    wire::Proposal,
+    wire::{Proposal, v1},
 };
 use pacsvault_ports::peer::{
     Class, ErrorCode, Found, Freshness, GetShard, Joined, List, Lookup, Peer, Principal, Reply, Request, RequestError,
     Scope, SnapshotRead, Target, TransferLeader,
 };
-use pacsvault_proto::v1::{self, shards_client::ShardsClient};
+use pacsvault_proto::v1::shards_client::ShardsClient;
 use pacsvault_security::Role;
 use pacsvault_transport::{TonicPeer, check_source};
 use tokio::net::TcpListener;

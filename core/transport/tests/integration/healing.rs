@@ -12,9 +12,10 @@ use pacsvault_model::{
     ids::{Digest, Incarnation, NodeId, ShardIndex, StripeIndex, VolumeId, WallMillis, WriteId},
     layout::VolumeState,
     shard::ShardId,
+    wire::v1,
 };
 use pacsvault_ports::peer::{Accepted, Class, ErrorCode, Peer, Reply, Request, RequestError, ShardProof, VerifyShards};
-use pacsvault_proto::v1::{self, admin_client::AdminClient, catalog_client::CatalogClient};
+use pacsvault_proto::v1::{admin_client::AdminClient, catalog_client::CatalogClient};
 use pacsvault_security::Role;
 use pacsvault_transport::TonicPeer;
 

@@ -2,8 +2,9 @@
 
 use std::sync::Arc;
 
+use pacsvault_model::wire::v1;
 use pacsvault_ports::peer::{Class, ErrorCode, Peer, Request, Target};
-use pacsvault_proto::v1::{self, admin_client::AdminClient};
+use pacsvault_proto::v1::admin_client::AdminClient;
 use pacsvault_security::{Credentials, Role, tls};
 use pacsvault_transport::{ServerTls, TonicPeer, server};
 use rustls::{

@@ -17,14 +17,14 @@ pub mod listing;
 use pacsvault_model::{
     catalog::{
         CommitRecord, CommittedVersion, Error, Outcome, Rejection, View,
-        buckets::{Change, Kind, PARTS_MAX, Put, RESERVED, SETTING_BYTES_MAX, parts_prefix},
+        buckets::{Change, PARTS_MAX, Put, RESERVED, SETTING_BYTES_MAX, parts_prefix},
     },
     documents::is_disposable,
     ids::{BucketName, Date, Extent, ObjectKey, ObjectName, STUDIES, VersionNumber, WallMillis},
     policy::check_label,
     wire::{
         frame, open, parse, required,
-        v1::{self, update_version::Kind as Update},
+        v1::{self, bucket_change::Kind, update_version::Kind as Update},
     },
 };
 use prost::Message;

@@ -13,7 +13,7 @@ use pacsvault_catalog::{
 use pacsvault_model::{
     catalog::{
         Command, CommitRecord, Outcome, Rejection, Relocate, Replace,
-        buckets::{self, Kind, parts_prefix},
+        buckets::{self, parts_prefix},
         command::{Govern, Rewrap, Wrapped},
         history::Point,
         query::Scope,
@@ -23,7 +23,10 @@ use pacsvault_model::{
     ids::{Digest, ShardIndex, StripeIndex, VersionNumber, WallMillis},
     origin::Origin,
     policy::Policy,
-    wire::{Proposal, raw, v1},
+    wire::{
+        Proposal, raw,
+        v1::{self, bucket_change::Kind},
+    },
 };
 use v1::{
     Versioning::{Enabled, Never, Suspended},

@@ -5,18 +5,16 @@ use std::num::NonZeroU64;
 
 use pacsvault_catalog::{access, audit, objects::lookup, tiering};
 use pacsvault_model::{
-    catalog::{
-        Command, CommitRecord, Outcome, Rejection, Replace,
-        audit::Accessed,
-        command::Govern,
-        tiering::{State, Step},
-    },
+    catalog::{Command, CommitRecord, Outcome, Rejection, Replace, audit::Accessed, command::Govern, tiering::Step},
     encryption::Encryption,
     ids::{Extent, VersionNumber, WallMillis},
     layout::{Profile, profile::Code},
     origin::Origin,
     policy::Policy,
-    wire::{Proposal, raw, v1},
+    wire::{
+        Proposal, raw,
+        v1::{self, TierState},
+    },
 };
 
 use crate::catalog_support::{ALL, Replica, START, instance, key, origin, profile, seal, stripe, upgrade};
@@ -73,13 +71,13 @@ fn record(replica: &Replica) -> v1::TierRecord {
 }
 
 /// The state of the study; the rows of moving studies and the sums must say the same.
-fn state(replica: &Replica) -> State {
+fn state(replica: &Replica) -> TierState {
     let (state, sums) = (record(replica).state(), tiering::sums(&replica.state, Some(&study().tenant)).unwrap());
-    for (moving, count) in [(State::Cooling, sums.cooling), (State::Recalling, sums.recalling)] {
+    for (moving, count) in [(TierState::Cooling, sums.cooling), (TierState::Recalling, sums.recalling)] {
         let listed = tiering::moving(&replica.state, moving, None, 9).unwrap();
         assert_eq!((listed, count), (Vec::from_iter((state == moving).then(study)), u64::from(state == moving)));
     }
-    let is_cold = state == State::Cold;
+    let is_cold = state == TierState::Cold;
     assert_eq!(
         (sums.cold, sums.bytes.unwrap_or_default()),
         (is_cold.into(), if is_cold { BYTES } else { Default::default() })
@@ -112,24 +110,24 @@ fn a_study_cools_when_nobody_used_it_for_long_and_comes_back_when_it_is_read() {
     assert!(!is_unused(&replica, 4) && is_unused(&replica, 5));
     assert!(matches!(replica.refused(START + 14 * DAY, step(Step::Cool)), Rejection::Changed(_)));
     assert_eq!(replica.one(START + 15 * DAY, step(Step::Cool)), Outcome::Done);
-    assert_eq!((state(&replica), record(&replica).cold_profile.as_str()), (State::Cooling, "standard"));
+    assert_eq!((state(&replica), record(&replica).cold_profile.as_str()), (TierState::Cooling, "standard"));
     let outcome = replica.one(START, Command::Replace(Box::new(compressed(&replica, &[3, 9, 1]))));
     assert!(matches!(outcome, Outcome::Sealed { first: true, .. }), "{outcome:?}");
     arrive(&mut replica);
     replica.reload();
-    assert_eq!((state(&replica), record(&replica).hot_profile.as_str()), (State::Cold, "near"));
+    assert_eq!((state(&replica), record(&replica).hot_profile.as_str()), (TierState::Cold, "near"));
 
     let gateway = ("gateway/main", "");
     for (who, action, purpose) in
         [(gateway, "search", ""), (gateway, "list", ""), (gateway, "read", "backup"), (("node/node-0", ""), "read", "")]
     {
         access(&mut replica, 16, who, action, purpose);
-        assert_eq!(state(&replica), State::Cold, "{who:?} {action} {purpose}");
+        assert_eq!(state(&replica), TierState::Cold, "{who:?} {action} {purpose}");
     }
     access(&mut replica, 16, ("gateway/main", "ae/PACS"), "export", "treatment");
-    assert_eq!(state(&replica), State::Recalling);
+    assert_eq!(state(&replica), TierState::Recalling);
     arrive(&mut replica);
-    assert_eq!(state(&replica), State::Hot);
+    assert_eq!(state(&replica), TierState::Hot);
     assert!(!is_unused(&replica, 15));
     let (records, _) = audit::page(&replica.state, Some(&study()), 0..u64::MAX).unwrap();
     let told: Vec<&str> = records.iter().filter(|it| it.0.action == "tier").map(|it| it.0.detail.as_str()).collect();
@@ -154,12 +152,12 @@ fn of_the_time_before_the_tier_was_set_the_audit_log_tells() {
 #[test]
 fn what_changes_a_study_on_its_way_makes_the_leader_go_through_it_again() {
     type Change = fn(&mut Replica);
-    let changes: [(Change, State); 5] = [
-        (|it| read(it, 0), State::Recalling),
-        (|it| drop(it.sealed(START, seal(KEY, "other", instance(START, 7)))), State::Recalling),
-        (|it| drop(it.one(START, step(Step::Recall))), State::Recalling),
-        (|it| drop(it.one(START, Command::Delete { key: key(KEY), version: None })), State::Cooling),
-        (|it| pin(it, Some("near")), State::Recalling),
+    let changes: [(Change, TierState); 5] = [
+        (|it| read(it, 0), TierState::Recalling),
+        (|it| drop(it.sealed(START, seal(KEY, "other", instance(START, 7)))), TierState::Recalling),
+        (|it| drop(it.one(START, step(Step::Recall))), TierState::Recalling),
+        (|it| drop(it.one(START, Command::Delete { key: key(KEY), version: None })), TierState::Cooling),
+        (|it| pin(it, Some("near")), TierState::Recalling),
     ];
     for ((change, after), is_there) in changes.into_iter().flat_map(|one| [(one, false), (one, true)]) {
         let mut replica = stored(None);
@@ -193,7 +191,7 @@ fn a_study_that_an_operator_gave_a_profile_does_not_cool_and_an_erased_one_is_fo
     replica.one(START, Command::Delete { key: key(KEY), version: None });
     assert!(matches!(replica.refused(START, step(Step::Freeze)), Rejection::NotFound(_)));
     assert_eq!(replica.one(START, Govern::Erase(study()).into()), Outcome::Done);
-    assert_eq!((state(&replica), record(&replica)), (State::Hot, v1::TierRecord::default()));
+    assert_eq!((state(&replica), record(&replica)), (TierState::Hot, v1::TierRecord::default()));
 }
 
 #[test]

@@ -24,13 +24,13 @@ use pacsvault_model::{
         Command, CommittedVersion, Error, View,
         command::Govern,
         query::{self, Scope},
-        tiering::{State, Step},
+        tiering::Step,
     },
     cluster_version::HISTORY_VERSION,
     encryption::stored_bytes,
     ids::{Extent, ObjectKey, ProfileName, Tenant, Term, VersionNumber, WallMillis},
     layout::{Layout, profile::Code},
-    wire::v1,
+    wire::v1::{self, TierState},
 };
 use pacsvault_ports::{env::SharedEnv, peer::RequestError};
 
@@ -123,7 +123,7 @@ impl Goal {
     }
 
     fn of(&self, sealed: &CommittedVersion) -> (ProfileName, Packing) {
-        if self.record.state() == State::Recalling {
+        if self.record.state() == TierState::Recalling {
             return (self.hot(sealed).0, Packing::Plain);
         }
         let cheaper = self.code(&self.record.cold_profile).filter(|(_, code)| code.is_cheaper_than(sealed.commit.code));
@@ -245,7 +245,7 @@ impl TierMover {
             return Ok(Round::Rest);
         }
         for (lane, (state, count)) in
-            [(State::Recalling, sums.recalling), (State::Cooling, sums.cooling)].into_iter().enumerate()
+            [(TierState::Recalling, sums.recalling), (TierState::Cooling, sums.cooling)].into_iter().enumerate()
         {
             let turn = match progress.lanes[lane].turn.take() {
                 None if count > 0 => self.next_turn(progress, (lane, state), &layout).await?,
@@ -268,7 +268,7 @@ impl TierMover {
     async fn next_turn(
         &self,
         progress: &mut TieringProgress,
-        (lane, state): (usize, State),
+        (lane, state): (usize, TierState),
         layout: &Arc<Layout>,
     ) -> Result<Option<Turn>, RequestError> {
         let (last, layout, now) = (progress.lanes[lane].last.take(), layout.clone(), self.env.now().0);
@@ -354,7 +354,7 @@ impl TierMover {
     async fn arrive(&self, goal: &Goal) -> Result<Option<String>, RequestError> {
         let measured = goal.clone();
         let (bytes, compressed) = self.catalog.read(move |view| measured.measure(view)).await?;
-        if goal.record.state() == State::Recalling && compressed > 0 {
+        if goal.record.state() == TierState::Recalling && compressed > 0 {
             return Ok(Some(format!(
                 "PV-KEYS-UNAVAILABLE {compressed} versions remain compressed until a node with the keyring becomes \
                  the leader"

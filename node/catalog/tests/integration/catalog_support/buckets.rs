@@ -9,13 +9,16 @@ use pacsvault_catalog::{
 use pacsvault_model::{
     catalog::{
         Command, CommitRecord, Outcome, View,
-        buckets::{Change, Kind, Put},
+        buckets::{Change, Put},
         command::Govern,
         view::{Row, Rows, ViewError},
     },
     ids::{Extent, ObjectKey, VersionNumber},
     policy::Policy,
-    wire::{parse, v1},
+    wire::{
+        parse,
+        v1::{self, bucket_change::Kind},
+    },
 };
 
 use super::{Replica, START, State, instance, key, seal, upgrade};
