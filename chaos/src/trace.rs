@@ -13,8 +13,11 @@ use std::{
     time::Duration,
 };
 
-use pacsvault_model::catalog::{Command, Outcome};
-use pacsvault_ports::peer::{Found, Reply, Request, RequestError, SnapshotRead, TransferLeader, VerifyShards};
+use pacsvault_model::{
+    catalog::{Command, Outcome},
+    wire::v1,
+};
+use pacsvault_ports::peer::{Found, Reply, Request, RequestError, TransferLeader, VerifyShards};
 
 /// Rows between two headings.
 const HEADING_EVERY: usize = 45;
@@ -341,7 +344,7 @@ pub fn words(kind: &str, request: &Request) -> String {
         }
         Request::List(list) => format!("{:?} {:?}", list.scope, list.freshness),
         Request::Propose(commands) => commands.iter().map(command).collect::<Vec<_>>().join("; "),
-        Request::SnapshotRead(SnapshotRead { id, offset_bytes, .. }) => format!("{id} from {offset_bytes}"),
+        Request::SnapshotRead(v1::SnapshotReadRequest { id, offset_bytes, .. }) => format!("{id} from {offset_bytes}"),
         Request::TransferLeader(TransferLeader { to }) => format!("to node {to}"),
         Request::Repair(task) => format!("{task:?}"),
         Request::DrainPlan(target) => format!("{target:?}"),

@@ -2,8 +2,8 @@
 //!
 //! **Invariants.** A trap looks at what crosses the network and changes nothing of it.
 
-use pacsvault_model::catalog::Command;
-use pacsvault_ports::peer::{Reply, Request, RequestError, SnapshotRead, VerifyShards};
+use pacsvault_model::{catalog::Command, wire::v1};
+use pacsvault_ports::peer::{Reply, Request, RequestError, VerifyShards};
 
 use crate::rng::splitmix;
 
@@ -48,7 +48,7 @@ pub(super) fn gist(request: &Request) -> u64 {
         Request::GetShard(get) => u64::from(get.id.shard.0) << 32 ^ bytes(&get.id.instance.0),
         Request::Raft(message) => bytes(message),
         Request::Propose(commands) => commands.commands.len() as u64,
-        Request::SnapshotRead(SnapshotRead { offset_bytes, len_bytes, .. }) => {
+        Request::SnapshotRead(v1::SnapshotReadRequest { offset_bytes, len_bytes, .. }) => {
             *offset_bytes ^ u64::from(*len_bytes) << 32
         }
         Request::VerifyShards(VerifyShards { shards, .. }) => shards.len() as u64,

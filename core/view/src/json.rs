@@ -80,8 +80,8 @@ pub fn health(health: &Health, layout: Option<&Layout>) -> Value {
     let name = |node: NodeId| layout.map_or_else(|| node.to_string(), |layout| layout.name_of(node));
     let nodes = health.nodes.iter().map(|node| {
         json!({
-            "id": node.node.0, "name": name(node.node), "heartbeat_age_ms": node.silent_ms,
-            "repair_rate_limit_bytes_per_s": node.allowed_bytes_per_s,
+            "id": node.node, "name": name(NodeId(node.node)), "heartbeat_age_ms": node.heartbeat_age_millis,
+            "repair_rate_limit_bytes_per_s": node.repair_limit_bytes_per_s,
         })
     });
     let volumes = health.volumes.iter().map(|volume| {

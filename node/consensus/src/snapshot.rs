@@ -17,11 +17,12 @@ use std::{
 
 use bytes::Bytes;
 use futures::{StreamExt, stream};
+use pacsvault_model::wire::v1;
 use pacsvault_ports::{
     crash,
     env::{MonoTime, SharedEnv, blocking},
     kv::{Checkpoint, CheckpointFile, Install, InstallError, KvError},
-    peer::{Class, ErrorCode, Peer, PeerExt, RequestError, SnapshotFiles, SnapshotRead, Target},
+    peer::{Class, ErrorCode, Peer, PeerExt, RequestError, Target},
 };
 
 use crate::{
@@ -157,7 +158,7 @@ pub(crate) struct Fetch {
 impl Fetch {
     /// Fetches all files, telling `progress` of every piece; it answers false to give up.
     pub(crate) async fn run(&self, progress: impl Fn(u64) -> bool + Send + Sync) -> Result<SnapshotData, RequestError> {
-        let files = self.peer.ask(&self.from, SnapshotFiles { id: self.id.clone() }, PIECE_DEADLINE).await?;
+        let files = self.peer.ask(&self.from, v1::SnapshotFilesRequest { id: self.id.clone() }, PIECE_DEADLINE).await?;
         let (state, id) = (self.state.clone(), self.id.clone());
         let begun = blocking(self.env.as_ref(), move || state.begin_install(&id)).await;
         let mut install = begun.ok_or_else(stopping)?.map_err(|error| self.state.store_failed(&error))?;
@@ -215,7 +216,7 @@ impl Fetch {
         let (id, name) = (self.id.clone(), file.name.clone());
         let (peer, from) = (self.peer.clone(), self.from.clone());
         async move {
-            let read = SnapshotRead { id, name, offset_bytes: offset, len_bytes: wanted };
+            let read = v1::SnapshotReadRequest { id, name, offset_bytes: offset, len_bytes: wanted };
             let piece = peer.ask(&from, read, PIECE_DEADLINE).await?;
             if piece.len() as u64 == u64::from(wanted) { Ok(piece) } else { Err(unexpected("SnapshotRead")) }
         }

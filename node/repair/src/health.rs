@@ -8,8 +8,9 @@ use std::{sync::Arc, time::Duration};
 use pacsvault_catalog::repair;
 use pacsvault_consensus::Replica;
 use pacsvault_model::{
-    health::report::{Health, NodeHealth, VolumeHealth},
+    health::report::{Health, VolumeHealth},
     layout::{Layout, NodeState, VolumeState},
+    wire::v1,
 };
 use pacsvault_planner::capacity::Shortage;
 use pacsvault_ports::{
@@ -146,14 +147,14 @@ impl HealthReporter {
     }
 }
 
-fn nodes(leader: &LeaderState, layout: &Layout, now: Duration) -> Vec<NodeHealth> {
+fn nodes(leader: &LeaderState, layout: &Layout, now: Duration) -> Vec<v1::NodeHealth> {
     let beats = leader.liveness.last_beats();
     let silent_ms = |at: Duration| u64::try_from(now.saturating_sub(at).as_millis()).unwrap_or(u64::MAX);
     let members = layout.nodes.values().filter(|node| node.state != NodeState::Removed);
-    let one = |node: &pacsvault_model::layout::Node| NodeHealth {
-        node: node.id,
-        silent_ms: beats.get(&node.id).map(|(at, _)| silent_ms(*at)),
-        allowed_bytes_per_s: beats.get(&node.id).map(|(_, beat)| beat.allowed_bytes_per_s),
+    let one = |node: &pacsvault_model::layout::Node| v1::NodeHealth {
+        node: node.id.0,
+        heartbeat_age_millis: beats.get(&node.id).map(|(at, _)| silent_ms(*at)),
+        repair_limit_bytes_per_s: beats.get(&node.id).map(|(_, beat)| beat.allowed_bytes_per_s),
     };
     members.map(one).collect()
 }

@@ -2,12 +2,12 @@
 
 use std::{sync::Arc, time::Duration};
 
-use pacsvault_model::{health::report::Heartbeat, ids::NodeName, layout::NodeState};
+use pacsvault_model::{health::report::Heartbeat, ids::NodeName, layout::NodeState, wire::v1};
 use pacsvault_ports::{
     BoxFuture,
     peer::{
-        Accepted, Class, ErrorCode, InitCluster, JoinVia, Principal, Reply, Request, RequestError, Service,
-        SnapshotRead, Target, TransferLeader, VerifyShards,
+        Accepted, Class, ErrorCode, InitCluster, JoinVia, Principal, Reply, Request, RequestError, Service, Target,
+        TransferLeader, VerifyShards,
     },
 };
 
@@ -51,7 +51,7 @@ impl Front {
             Request::SnapshotFiles(files) => {
                 node.replica.require()?.snapshot_files(&files.id).await.map(Reply::SnapshotFiles)
             }
-            Request::SnapshotRead(SnapshotRead { id, name, offset_bytes, len_bytes }) => node
+            Request::SnapshotRead(v1::SnapshotReadRequest { id, name, offset_bytes, len_bytes }) => node
                 .replica
                 .require()?
                 .snapshot_read(&id, &name, offset_bytes, len_bytes)

@@ -2,6 +2,7 @@
 
 use super::{ByTier, Cause, Loss, Quarantined, Sums, Tier};
 use crate::catalog::{Lease, command::DrainTarget};
+use crate::encoding::v1;
 use crate::ids::{LayoutVersion, NodeId, SiteName, VolumeId, WallMillis};
 use std::collections::BTreeMap;
 
@@ -43,7 +44,7 @@ pub struct Health {
     /// How many are quarantined in all.
     pub quarantined_total: u64,
     /// Each node, as the leader hears it.
-    pub nodes: Vec<NodeHealth>,
+    pub nodes: Vec<v1::NodeHealth>,
     /// Each volume, but for fenced ones that no node serves any more.
     pub volumes: Vec<VolumeHealth>,
     /// Who may be stopped now, if anybody.
@@ -57,17 +58,6 @@ pub enum MayStop {
     Yes,
     /// Not yet: why, and for whom it waits. Ask again.
     NotYet(String),
-}
-
-/// One node.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct NodeHealth {
-    /// Which.
-    pub node: NodeId,
-    /// Milliseconds since it was last heard by this leader; absent when it never was.
-    pub silent_ms: Option<u64>,
-    /// Bytes of repair per second that its governor allows now; absent when it never told.
-    pub allowed_bytes_per_s: Option<u64>,
 }
 
 /// One volume.

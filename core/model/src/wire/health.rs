@@ -13,8 +13,7 @@ use crate::{
     health::{
         ByTier, Cause, Loss, Quarantined, Sums, Task, Tier,
         report::{
-            Done, DrainPlan, Health, Heartbeat, MayStop, NodeHealth, ScrubAge, ServedVolume, VolumeHealth, WhatIf,
-            WritesUnder,
+            Done, DrainPlan, Health, Heartbeat, MayStop, ScrubAge, ServedVolume, VolumeHealth, WhatIf, WritesUnder,
         },
     },
     ids::{Incarnation, LayoutVersion, NodeId, StripeIndex, VolumeId, WallMillis, WriteId},
@@ -186,11 +185,6 @@ impl From<&Health> for v1::HealthResponse {
             cause: v1::RepairCause::from(*cause).into(),
             totals: Some((*sums).into()),
         });
-        let node = |node: &NodeHealth| v1::NodeHealth {
-            node: node.node.0,
-            heartbeat_age_millis: node.silent_ms,
-            repair_limit_bytes_per_s: node.allowed_bytes_per_s,
-        };
         Self {
             leader: health.leader.0,
             layout_version: health.layout.0,
@@ -209,7 +203,7 @@ impl From<&Health> for v1::HealthResponse {
             blocked_reasons: health.held_back.clone(),
             quarantined: health.quarantined.iter().map(v1::QuarantinedStripe::from).collect(),
             quarantined_total: health.quarantined_total,
-            nodes: health.nodes.iter().map(node).collect(),
+            nodes: health.nodes.clone(),
             volumes: health.volumes.iter().map(v1::VolumeHealth::from).collect(),
             lease: health.lease.map(v1::DisruptionLease::from),
         }
@@ -221,11 +215,6 @@ impl TryFrom<v1::HealthResponse> for Health {
     fn try_from(message: v1::HealthResponse) -> Parsed<Self> {
         let waiting = message.pending.into_iter();
         let waiting = waiting.map(|one| Ok((cause("pending.cause", one.cause)?, sums("pending.totals", one.totals)?)));
-        let node = |node: v1::NodeHealth| NodeHealth {
-            node: NodeId(node.node),
-            silent_ms: node.heartbeat_age_millis,
-            allowed_bytes_per_s: node.repair_limit_bytes_per_s,
-        };
         Ok(Self {
             leader: NodeId(message.leader),
             layout: LayoutVersion(message.layout_version),
@@ -248,7 +237,7 @@ impl TryFrom<v1::HealthResponse> for Health {
             held_back: message.blocked_reasons,
             quarantined: parse_all("quarantined", message.quarantined)?,
             quarantined_total: message.quarantined_total,
-            nodes: message.nodes.into_iter().map(node).collect(),
+            nodes: message.nodes,
             volumes: parse_all("volumes", message.volumes)?,
             lease: message.lease.map(Into::into),
         })

@@ -275,26 +275,6 @@ impl Warning {
     }
 }
 
-/// Node: files of the checkpoint behind a snapshot.
-#[derive(Debug, Clone)]
-pub struct SnapshotFiles {
-    /// Which snapshot.
-    pub id: String,
-}
-
-/// Node: a piece of a checkpoint file.
-#[derive(Debug, Clone)]
-pub struct SnapshotRead {
-    /// Which snapshot.
-    pub id: String,
-    /// Which file.
-    pub name: String,
-    /// From where.
-    pub offset_bytes: u64,
-    /// How much at most.
-    pub len_bytes: u32,
-}
-
 /// Operator, to a node that is not a member: ask these nodes to be let in.
 #[derive(Debug, Clone)]
 pub struct JoinVia {

@@ -35,8 +35,8 @@ use super::{
     macros::declare_rpcs,
     messages::{
         Accepted, Find, FindOutdated, Found, FoundPage, Freshness, GetShard, InitCluster, JoinVia, Joined, List,
-        ListPage, Locate, Located, Lookup, NodeStatus, OutdatedPage, PutShard, ShardData, ShardProof, SnapshotFiles,
-        SnapshotRead, TransferLeader, VerifyShards,
+        ListPage, Locate, Located, Lookup, NodeStatus, OutdatedPage, PutShard, ShardData, ShardProof, TransferLeader,
+        VerifyShards,
     },
     spec::{ActorUse, Authorization, Check, Effect, Lane, PolicyFreshness, Spec},
 };
@@ -140,14 +140,14 @@ declare_rpcs! {
         }
         /// Lists the files of a Raft snapshot.
         SnapshotFiles = "/pacsvault.v1.Consensus/SnapshotFiles" {
-            request: SnapshotFiles as Converted<v1::SnapshotFilesRequest>,
+            request: v1::SnapshotFilesRequest as Generated,
             reply: Vec<CheckpointFile> as v1::SnapshotFilesReply,
             roles: RoleRule::RAFT, permission: Permission::OPERATE, check: Cluster,
             effect: ReadOnly, policy: Local, actor: UnlessFromNode, lane: Control,
         }
         /// Reads a part of a snapshot file.
         SnapshotRead = "/pacsvault.v1.Consensus/SnapshotRead" {
-            request: SnapshotRead as Converted<v1::SnapshotReadRequest>,
+            request: v1::SnapshotReadRequest as Generated,
             reply: Bytes as v1::SnapshotReadReply,
             roles: RoleRule::RAFT, permission: Permission::OPERATE, check: Cluster,
             effect: ReadOnly, policy: Local, actor: UnlessFromNode, lane: Bulk,

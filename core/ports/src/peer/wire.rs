@@ -13,8 +13,8 @@ use pacsvault_model::{
 
 use super::messages::{
     Accepted, Find, FindLevel, FindOutdated, Found, FoundPage, Freshness, GetShard, InitCluster, JoinVia, Joined, List,
-    Locate, Located, Lookup, NodeStatus, PutShard, ShardData, ShardProof, SnapshotFiles, SnapshotRead, Target,
-    TransferLeader, VerifyShards, VolumeStatus, Warning,
+    Locate, Located, Lookup, NodeStatus, PutShard, ShardData, ShardProof, Target, TransferLeader, VerifyShards,
+    VolumeStatus, Warning,
 };
 use crate::kv::CheckpointFile;
 
@@ -421,19 +421,6 @@ impl TryFrom<v1::StatusResponse> for NodeStatus {
     }
 }
 
-impl From<&SnapshotFiles> for v1::SnapshotFilesRequest {
-    fn from(files: &SnapshotFiles) -> Self {
-        Self { id: files.id.clone() }
-    }
-}
-
-impl TryFrom<v1::SnapshotFilesRequest> for SnapshotFiles {
-    type Error = Invalid;
-    fn try_from(message: v1::SnapshotFilesRequest) -> Parsed<Self> {
-        Ok(Self { id: message.id })
-    }
-}
-
 impl From<&CheckpointFile> for v1::SnapshotFile {
     fn from(file: &CheckpointFile) -> Self {
         Self { name: file.name.clone(), len_bytes: file.len_bytes, digest: raw(&file.digest) }
@@ -444,21 +431,6 @@ impl TryFrom<v1::SnapshotFile> for CheckpointFile {
     type Error = Invalid;
     fn try_from(message: v1::SnapshotFile) -> Parsed<Self> {
         Ok(Self { digest: fixed("digest", &message.digest)?, name: message.name, len_bytes: message.len_bytes })
-    }
-}
-
-impl From<&SnapshotRead> for v1::SnapshotReadRequest {
-    fn from(read: &SnapshotRead) -> Self {
-        let SnapshotRead { id, name, offset_bytes, len_bytes } = read.clone();
-        Self { id, name, offset_bytes, len_bytes }
-    }
-}
-
-impl TryFrom<v1::SnapshotReadRequest> for SnapshotRead {
-    type Error = Invalid;
-    fn try_from(message: v1::SnapshotReadRequest) -> Parsed<Self> {
-        let v1::SnapshotReadRequest { id, name, offset_bytes, len_bytes } = message;
-        Ok(Self { id, name, offset_bytes, len_bytes })
     }
 }
 

@@ -18,7 +18,7 @@ use pacsvault_model::{
 };
 use pacsvault_ports::peer::{
     Class, ErrorCode, Found, Freshness, GetShard, Joined, List, Lookup, Peer, Principal, Reply, Request, RequestError,
-    Scope, SnapshotRead, Target, TransferLeader,
+    Scope, Target, TransferLeader,
 };
 use pacsvault_proto::v1::shards_client::ShardsClient;
 use pacsvault_security::Role;
@@ -149,7 +149,7 @@ async fn catalog_and_consensus_requests_arrive_as_sent() {
     assert_eq!(back, message);
     let Reply::Status(back) = bench.call(Request::Status).await.expect("answers") else { panic!("a status") };
     assert_eq!(*back, status());
-    let reply = bench.call(Request::SnapshotRead(SnapshotRead {
+    let reply = bench.call(Request::SnapshotRead(v1::SnapshotReadRequest {
         id: "s".into(),
         name: "f".into(),
         offset_bytes: 1,

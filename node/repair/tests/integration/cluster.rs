@@ -70,7 +70,7 @@ async fn a_volume_is_drained_and_another_leader_finishes_it() {
     let ids = store_many(&world, 40);
     let healers = world.run_all();
     let target = DrainTarget::Volume(volume(1));
-    let heard = |health: &Health| health.nodes.iter().all(|node| node.silent_ms.is_some());
+    let heard = |health: &Health| health.nodes.iter().all(|node| node.heartbeat_age_millis.is_some());
     until_told(&healers[3], "the leader has heard of all", heard).await;
     let plan = healers[3].forecaster().drain_plan(target).await.unwrap();
     assert!(plan.safe && !plan.empty && plan.moves.stripes == 40, "{plan:?}");

@@ -11,7 +11,7 @@ use pacsvault_model::{
     catalog::{Lease, Outcome},
     health::{
         ByTier, Cause, Loss, Quarantined, Sums, Tier,
-        report::{Done, DrainPlan, Health, MayStop, NodeHealth, ScrubAge, VolumeHealth, WhatIf, WritesUnder},
+        report::{Done, DrainPlan, Health, MayStop, ScrubAge, VolumeHealth, WhatIf, WritesUnder},
     },
     ids::{
         ClusterId, Collection, Digest, LayoutVersion, LogIndex, NodeId, ShardIndex, StripeIndex, Term, VolumeId,
@@ -19,14 +19,15 @@ use pacsvault_model::{
     },
     layout::{Failures, VolumeState, profile::Code},
     shard::{DurableShard, ShardHeader, ShardId},
+    wire::v1,
 };
 use pacsvault_ports::{
     BoxFuture,
     kv::CheckpointFile,
     peer::{
         Accepted, Class, CollectionRow, ErrorCode, Found, Joined, ListPage, NodeStatus, Principal, PutShard, Reply,
-        Request, RequestError, Scope, Service, ShardData, ShardProof, SnapshotFiles, SnapshotRead, Target,
-        TransferLeader, VerifyShards, VolumeStatus, Warning,
+        Request, RequestError, Scope, Service, ShardData, ShardProof, Target, TransferLeader, VerifyShards,
+        VolumeStatus, Warning,
     },
 };
 use pacsvault_security::{Authority, Credentials, Role, pki};
@@ -204,8 +205,8 @@ pub fn health() -> Health {
         }],
         quarantined_total: 15,
         nodes: vec![
-            NodeHealth { node: NodeId(7), silent_ms: Some(0), allowed_bytes_per_s: None },
-            NodeHealth { node: NodeId(9), silent_ms: None, allowed_bytes_per_s: Some(16) },
+            v1::NodeHealth { node: 7, heartbeat_age_millis: Some(0), repair_limit_bytes_per_s: None },
+            v1::NodeHealth { node: 9, heartbeat_age_millis: None, repair_limit_bytes_per_s: Some(16) },
         ],
         volumes: vec![VolumeHealth {
             volume: VolumeId([9; 16]),
@@ -296,10 +297,10 @@ fn reply_to(request: Request) -> Result<Reply, RequestError> {
         }
         Request::Propose(proposal) => Reply::Propose(vec![Outcome::Done; proposal.commands.len()]),
         Request::Raft(payload) => Reply::Raft(payload),
-        Request::SnapshotFiles(SnapshotFiles { id }) => {
+        Request::SnapshotFiles(v1::SnapshotFilesRequest { id }) => {
             Reply::SnapshotFiles(vec![CheckpointFile { name: id, len_bytes: 5, digest: [1; 32] }])
         }
-        Request::SnapshotRead(SnapshotRead { name, .. }) => Reply::SnapshotRead(name.into()),
+        Request::SnapshotRead(v1::SnapshotReadRequest { name, .. }) => Reply::SnapshotRead(name.into()),
         Request::Status => Reply::Status(Box::new(status())),
         Request::Join(join) => {
             Reply::Join(Joined { node: NodeId(4), cluster: ClusterId([8; 16]), incarnation: join.incarnation })

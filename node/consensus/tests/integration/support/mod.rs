@@ -19,12 +19,13 @@ use pacsvault_model::{
         Roles,
         plan::{Topology, defaults_for},
     },
+    wire::v1,
 };
 use pacsvault_ports::{
     BoxFuture,
     env::{Env, Job, MonoTime, SharedEnv},
     kv::{Batch, Durability, Kv},
-    peer::{Class, ErrorCode, NodeStatus, Peer, Reply, Request, RequestError, SnapshotFiles, SnapshotRead, Target},
+    peer::{Class, ErrorCode, NodeStatus, Peer, Reply, Request, RequestError, Target},
 };
 use pacsvault_runtime::TokioEnv;
 use pacsvault_simkv::SimKvMedia;
@@ -54,8 +55,10 @@ async fn serve(replica: Arc<dyn Replica>, from: NodeName, request: Request) -> R
         Request::Raft(message) => replica.handle(Some(from), message).await.map(Reply::Raft),
         Request::Propose(commands) => replica.propose_local(commands).await.map(Reply::Propose),
         Request::ReadIndex => replica.read_index().await.map(Reply::ReadIndex),
-        Request::SnapshotFiles(SnapshotFiles { id }) => replica.snapshot_files(&id).await.map(Reply::SnapshotFiles),
-        Request::SnapshotRead(SnapshotRead { id, name, offset_bytes, len_bytes }) => {
+        Request::SnapshotFiles(v1::SnapshotFilesRequest { id }) => {
+            replica.snapshot_files(&id).await.map(Reply::SnapshotFiles)
+        }
+        Request::SnapshotRead(v1::SnapshotReadRequest { id, name, offset_bytes, len_bytes }) => {
             replica.snapshot_read(&id, &name, offset_bytes, len_bytes).await.map(Reply::SnapshotRead)
         }
         Request::Status => Ok(Reply::Status(Box::new(node_status(replica.status())))),
