@@ -24,9 +24,9 @@ const EDITED: [&str; 9] = [
     "JobReport",
     "JobReportRecord",
 ];
-/// Their fields that came after version 3 of commands.
-const LATER: &[&str] =
-    &["Policy.format", "TenantPolicy.max_trash_bytes", "TenantPolicy.cold_after_s", "TenantPolicy.cold_profile"];
+/// Their optional fields that are omitted from JSON, and therefore from audit records, while they are unset.
+const OMITTED_IF_UNSET: &[&str] =
+    &["TenantPolicy.max_trash_bytes", "TenantPolicy.cold_after_s", "TenantPolicy.cold_profile"];
 
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo:rerun-if-changed=pacsvault");
@@ -42,9 +42,8 @@ fn main() -> Result<(), Box<dyn Error>> {
     let unless_empty = "#[serde(skip_serializing_if = \"Vec::is_empty\")]";
     let lists = ["Policy.tenants", "Policy.access_keys", "TenantPolicy.retention_rules"];
     let builder = lists.iter().fold(builder, |it, field| it.field_attribute(field, unless_empty));
-    // The audit log tells a policy as JSON. While a field of a later version is unset, that must be what the earlier release writes.
     let unless_unset = "#[serde(skip_serializing_if = \"Option::is_none\")]";
-    let builder = LATER.iter().fold(builder, |it, field| it.field_attribute(field, unless_unset));
+    let builder = OMITTED_IF_UNSET.iter().fold(builder, |it, field| it.field_attribute(field, unless_unset));
     builder.build_client(services).build_server(services).compile_fds(descriptors)?;
     Ok(())
 }

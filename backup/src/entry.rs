@@ -35,9 +35,6 @@ pub struct About {
     pub finished_millis: u64,
     /// Everything that the vault listed is in it.
     pub complete: bool,
-    /// Whether the cluster counted changes of studies then. It does from version 4 of its commands on.
-    #[serde(rename = "change_tracking")]
-    pub counts_changes: bool,
     /// Studies in it.
     pub studies: u64,
     /// Versions in it, of studies and buckets.

@@ -34,7 +34,6 @@ use futures::{StreamExt, TryStreamExt, stream};
 use pacsvault_client::Client;
 use pacsvault_model::{
     catalog::CommittedVersion,
-    cluster_version::BUCKETS_VERSION,
     documents::{DELETE_MARKER, is_disposable},
     ids::{self, Digest, Extent, Leaf, ObjectKey, Place, Uid, VersionNumber, WallMillis},
     wire::v1,
@@ -204,7 +203,7 @@ impl Version {
 /// It is denied, nobody answers, or nobody has keys.
 pub async fn collection(client: &Client, extent: &Extent) -> Result<Collection, RequestError> {
     let can_list = extent.bucket().is_some() && client.coordinator().keyring().is_ok();
-    if can_list && client.coordinator().recent_layout().await?.format >= BUCKETS_VERSION {
+    if can_list {
         return Ok(Collection::new(extent, bucket::versions(client, extent).await?));
     }
     let scope = match extent.collection.clone() {

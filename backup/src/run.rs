@@ -8,10 +8,7 @@ use std::sync::{Arc, atomic::Ordering::Relaxed};
 
 use jiff::{Timestamp, tz::TimeZone};
 use pacsvault_client::Client;
-use pacsvault_model::{
-    cluster_version::HISTORY_VERSION,
-    ids::{Extent, Tenant},
-};
+use pacsvault_model::ids::{Extent, Tenant};
 use rustic_core::repofile::SnapshotFile;
 use tokio::runtime::Handle;
 
@@ -84,7 +81,6 @@ impl Repository {
             cluster: layout.cluster.to_string(),
             only: options.only.as_ref().map(Tenant::to_string),
             tenants: tenants.iter().map(Tenant::to_string).collect(),
-            counts_changes: layout.format >= HISTORY_VERSION,
             ..About::default()
         };
         let mut entries = self.snapshots()?;
@@ -117,7 +113,7 @@ impl Repository {
         let mut before = parent.and_then(|entry| {
             let snapshot = Snapshot::new(entry.clone(), entry.tree?, open.0.clone());
             let lines = snapshot.contents(None).ok()?;
-            Some(Before::new(snapshot, lines, entry.about.as_ref()?.counts_changes))
+            Some(Before::new(snapshot, lines))
         });
         let (mut walks, mut changed) = (0, 0);
         let (content, lines) = loop {
@@ -136,7 +132,7 @@ impl Repository {
                 break (content, lines);
             }
             vault.watch.again();
-            before = Some(Before::new(content, lines, true));
+            before = Some(Before::new(content, lines));
         };
         let earlier = parent.and_then(|entry| Some(Snapshot::new(entry.clone(), entry.tree?, open.0.clone())));
         let behind = tenants.partition_point(|tenant| facts::folder(&Extent::all(tenant)).as_str() < CATALOG);

@@ -25,8 +25,6 @@ pub struct Before {
     pub snapshot: Snapshot,
     /// Its studies and buckets, by their folders.
     lines: BTreeMap<String, Line>,
-    /// Whether equal rows mean equal content.
-    counts_changes: bool,
 }
 
 /// A study or bucket of the vault.
@@ -47,9 +45,9 @@ pub struct Walk<'a> {
 }
 
 impl Before {
-    pub fn new(snapshot: Snapshot, lines: Vec<Line>, counts_changes: bool) -> Self {
+    pub fn new(snapshot: Snapshot, lines: Vec<Line>) -> Self {
         let lines = lines.into_iter().map(|line| (facts::folder(&line.extent), line)).collect();
-        Self { snapshot, lines, counts_changes }
+        Self { snapshot, lines }
     }
 
     fn within(&self, folder: &str) -> impl Iterator<Item = (&String, &Line)> {
@@ -58,8 +56,7 @@ impl Before {
     }
 
     fn has(&self, row: &Row) -> bool {
-        let is_same =
-            |line: &Line| row.listed.is_none_or(|now| self.counts_changes && line.whole && line.listed == now);
+        let is_same = |line: &Line| row.listed.is_none_or(|now| line.whole && line.listed == now);
         self.lines.get(&row.folder).is_some_and(is_same)
     }
 }

@@ -84,6 +84,10 @@ pub const EXCUSED: &[(&str, &str)] = &[
         "recovery: repair gave up: its writes took too long",
         "no call outlives its deadline of 20 s, a third of what is too long",
     ),
+    (
+        "recovery: newer version put in force",
+        "there is only one cluster version; node/consensus/tests/integration/autopilot.rs tests the activation",
+    ),
     ("recovery: cluster told again what a node is like", RARE),
     ("recovery: member found at another address", TRIED),
     ("recovery: member that was set back invited anew", TRIED),

@@ -61,7 +61,7 @@ impl Context {
     pub async fn connect_as_of(&self, when: args::AsOf) -> Result<Client, Failure> {
         let client = self.connect()?;
         let Some(time) = when.as_of else { return Ok(client) };
-        let past = client.as_of(time).await?;
+        let past = client.as_of(time);
         // If this request is denied, the command's own request reports the error.
         if let Ok(overview) = client.governance().overview().await
             && wall_now().0.saturating_sub(time.0) / 1_000 > overview.trash_retention_s

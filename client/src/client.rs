@@ -12,14 +12,13 @@ use std::{
 use pacsvault_coordinator::{Coordinator, GetQuery, Options, PutHeader, ReceiptSigner};
 use pacsvault_keys::{Keys, holder::follow_keys};
 use pacsvault_model::{
-    catalog::{CommittedVersion, Rejection},
-    cluster_version::HISTORY_VERSION,
+    catalog::CommittedVersion,
     ids::{LogIndex, ObjectKey, Tenant, Uid, VersionNumber, WallMillis},
     layout::Layout,
 };
 use pacsvault_ports::{
     env::{SharedEnv, timeout},
-    peer::{Call, Class, Find, FoundPage, Freshness, ListPage, RequestError, Scope, Target, rejected},
+    peer::{Call, Class, Find, FoundPage, Freshness, ListPage, RequestError, Scope, Target},
 };
 use pacsvault_runtime::TokioEnv;
 use pacsvault_security::{Credentials, Role};
@@ -155,17 +154,11 @@ impl Client {
 
     /// Returns a client whose lookups, listings, searches and reads show the cluster as it was at `time`. These
     /// requests require the `curator` role.
-    ///
-    /// # Errors
-    /// Returns `PV-UPGRADE-PENDING` if some nodes do not support point-in-time reads yet.
-    pub async fn as_of(&self, time: WallMillis) -> Result<Self, RequestError> {
-        let present = self.layout().await?.format;
-        if present < HISTORY_VERSION {
-            return Err(rejected(&Rejection::UpgradePending { needed: HISTORY_VERSION, present }));
-        }
+    #[must_use]
+    pub fn as_of(&self, time: WallMillis) -> Self {
         let reader = ObjectReader::new(self.content.clone(), Some(time));
         let apis = Arc::new(Apis::new(&self.connection, &reader, &self.writer));
-        Ok(Self { reader, apis, ..self.clone() })
+        Self { reader, apis, ..self.clone() }
     }
 
     /// Returns the API for cluster status, drains, profiles and maintenance.

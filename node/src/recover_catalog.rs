@@ -505,14 +505,6 @@ impl Rebuilding {
         let mut batch: Vec<(Origin, Command)> = Vec::new();
         let (mut began, now) = (WallMillis(0), wall_now().0);
         let count = found.attempts.len();
-        let mut objects = found.attempts.values().filter_map(|attempt| attempt.last.as_ref());
-        let mut labels = found.attempts.values().filter_map(|attempt| attempt.label.as_ref());
-        if objects.any(|(_, object)| object.encryption.compressed.is_some())
-            || labels.any(|it| it.key.object().is_some())
-        {
-            // Earlier versions of commands know no such seal, no long metadata and no delete markers.
-            self.done(Command::Activate { version: COMMANDS_VERSION }).await?;
-        }
         for (at, (instance, attempt)) in found.attempts.iter().enumerate() {
             if instance.time().0 > now + WRITE_WINDOW_MILLIS {
                 tally.leave_out("the writer's clock was more than a day ahead, so the write was rejected");
@@ -569,12 +561,11 @@ impl Rebuilding {
             let make_default = profile.name == first;
             self.done(Command::SetProfile { profile, make_default }).await?;
         }
-        // Nobody knows what was held or retained: all is held until somebody has said it again.
-        self.done(Command::Activate { version: COMMANDS_VERSION }).await?;
         for (key, version) in tally.overtaken() {
             self.done(Govern::Revert(key.clone(), Point::Version(version)).into()).await?;
         }
         self.done(Govern::SetPolicy(Policy::first()).into()).await?;
+        // The former legal holds and retention dates are unknown, so every tenant is held until they are entered again.
         for tenant in tenants {
             self.done(Govern::Hold(Extent::all(&tenant), "recovered".to_owned(), bytes::Bytes::new()).into()).await?;
         }

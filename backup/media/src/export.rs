@@ -22,7 +22,6 @@ use pacsvault_coordinator::{
 };
 use pacsvault_model::{
     catalog::{CommittedVersion, command::Attribute, reports::Kind},
-    cluster_version::HISTORY_VERSION,
     documents::{CORRECTION, correction_of, is_disposable},
     ids::{Collection, LogIndex, Uid, WallMillis},
     wire::v1,
@@ -118,9 +117,6 @@ pub enum Error {
     /// A request to the cluster failed.
     #[error(transparent)]
     Request(#[from] RequestError),
-    /// The cluster version has no media inventory yet.
-    #[error("cannot export: the media inventory is not available until all nodes are upgraded")]
-    UpgradePending,
     /// A backup certificate was used to export without a due date.
     #[error("a backup certificate cannot disable verification")]
     DueDateRequired,
@@ -223,9 +219,6 @@ struct Run<'a, O> {
 
 /// Refuses, before anything is written, an export that could not be registered as it was asked for.
 async fn check_may_register(client: &Client, options: &Options) -> Result<(), Error> {
-    if client.layout().await?.format < HISTORY_VERSION {
-        return Err(Error::UpgradePending);
-    }
     if options.due_days == Some(0) && client.credentials().identity().role == Role::Backup {
         return Err(Error::DueDateRequired);
     }

@@ -15,7 +15,6 @@ use pacsvault_client::{
 };
 use pacsvault_model::{
     audit::Omitted,
-    cluster_version::BUCKETS_VERSION,
     ids::{Extent, ProfileName, Tenant},
     layout::{
         self, DurabilityTarget, Failures,
@@ -204,7 +203,7 @@ pub async fn catalog<E: From<RequestError>>(
     let named = named.chain(&whole.tenants).filter_map(|name| name.parse().ok());
     let holds = holds(client, named.chain([client.config().tenant.clone()]).collect()).await?;
     let mut buckets = Vec::new();
-    for tenant in tenants.iter().filter(|_| layout.format >= BUCKETS_VERSION) {
+    for tenant in tenants {
         buckets.extend(bucket::buckets(client, tenant).await?);
     }
     let cluster = Cluster {

@@ -330,7 +330,6 @@ impl Operator {
         let (key, wanted) = self.cluster.sim.random(|rng| (rng.index(2), rng.index(profiles.len() + 1)));
         let command = self.set_profile(key, profiles.get(wanted).cloned());
         match self.propose(command).await {
-            // The version of commands that has it may not be in force yet.
             Some(Outcome::Rejected(why)) => {
                 self.cluster.sim.hit("operator: change of a profile refused");
                 self.cluster.sim.event("operator refused", &[], || format!("change of a profile: {why}"));

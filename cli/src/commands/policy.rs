@@ -26,10 +26,7 @@ pub async fn run(context: &Context, command: args::Policy) -> Result<(), Failure
     let old = whole(&client).await?;
     let args::Policy::Apply { file, yes } = command else {
         if old.version == 0 {
-            remark(
-                "note: this cluster was upgraded from a version without policies, and no policy has been applied yet. \
-                 Gateways can access all tenants, and the trash is disabled",
-            );
+            remark("note: no policy has been applied yet. Gateways can access all tenants, and the trash is disabled");
         }
         context.out.either(&json!(old), || toml::to_string(&old).expect("texts, numbers and tables"));
         return Ok(());

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use futures::channel::oneshot;
 use pacsvault_keys::Writing;
 use pacsvault_model::{
-    catalog::{CommitRecord, StripeRecord, staged::STAGING_VERSION},
+    catalog::{CommitRecord, StripeRecord},
     codec::Coder,
     encryption::Encryption,
     ids::{Digest, ProfileName, StripeIndex, WriteId},
@@ -479,7 +479,7 @@ fn worth_staging(cluster: &Cluster, layout: &Layout, stripe: StripeRecord) -> Op
     let known = cluster.known();
     let nodes = stripe.placement.iter().filter_map(|volume| Some(layout.node_of(*volume)?.id));
     let pays = stripe.stripe_bytes <= STAGED_BYTES_MAX && known.distances.spread(nodes) >= cluster.options.stage_beyond;
-    if !pays || layout.format < STAGING_VERSION {
+    if !pays {
         return None;
     }
     let epochs = stripe.placement.iter().map(|volume| known.epochs.get(volume).copied()).collect::<Option<_>>()?;

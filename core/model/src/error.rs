@@ -28,8 +28,11 @@ pub enum Error {
         /// Its first byte.
         format: u8,
     },
-    /// The cluster runs a version that this build does not know. Upgrade this node.
-    #[error("cluster version {version} is active, but this binary does not support it")]
+    /// The stored catalog or a log entry uses a cluster version that this build does not support.
+    #[error(
+        "cluster version {version} is active, but this binary does not support it; run the pacsvault version that \
+         wrote this data directory"
+    )]
     Version {
         /// The version in force.
         version: u32,

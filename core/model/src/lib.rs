@@ -12,7 +12,6 @@ pub mod audit;
 pub mod batch;
 pub mod catalog;
 pub mod checksum;
-pub mod cluster_version;
 pub mod codec;
 pub mod codes;
 pub mod documents;

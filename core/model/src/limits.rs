@@ -41,7 +41,7 @@ pub const LABEL_BYTES_MAX: usize = 4 << 10;
 /// in a label has at most 700 bytes.
 const NAME_AND_DETAILS_BYTES_MAX: usize = LABEL_BYTES_MAX - 768;
 
-/// Most bytes of the details under this key, encrypted. More than [`DETAILS_BYTES_MAX`] need version 5 of commands.
+/// Most bytes of the details under this key, encrypted.
 pub fn details_bytes_max(key: &ObjectKey) -> usize {
     key.object().map_or(DETAILS_BYTES_MAX, |name| NAME_AND_DETAILS_BYTES_MAX - name.as_str().len())
 }

@@ -12,7 +12,6 @@ use key_pair::S3;
 use prost::Message;
 
 use crate::{
-    cluster_version::{BUCKETS_VERSION, GOVERNANCE_VERSION, HISTORY_VERSION},
     encoding::{Invalid, Parsed, text, v1},
     ids::{NodeName, ProfileName, Tenant},
     origin::{ON_BEHALF_OF_BYTES_MAX, Principal},
@@ -79,8 +78,8 @@ impl Policy {
         first
     }
 
-    /// What counts in a cluster of an earlier release until it is given a policy: all is as it was.
-    pub fn of_upgraded() -> Self {
+    /// Returns the policy that applies until the first policy is stored. It gives gateways access to all tenants.
+    pub fn fallback() -> Self {
         Self::granting(ALL)
     }
 
@@ -110,28 +109,7 @@ impl Policy {
     /// The same as the next version.
     #[must_use]
     pub fn next(&self) -> Self {
-        let format = Some(self.commands_version()).filter(|format| *format >= BUCKETS_VERSION);
-        Self(v1::Policy { version: self.0.version.saturating_add(1), format, ..self.0.clone() })
-    }
-
-    /// The version of commands that is needed to read all that it says.
-    pub fn commands_version(&self) -> u32 {
-        if self.0.format.is_some()
-            || !self.0.access_keys.is_empty()
-            || self.0.blocked.iter().any(|subject| kind_of(subject) == S3)
-        {
-            return BUCKETS_VERSION;
-        }
-        let is_new = self.0.tenants.iter().any(|own| own.max_trash_bytes.is_some());
-        let is_new =
-            is_new || self.0.tenants.iter().any(|own| own.cold_after_s.is_some() || own.cold_profile.is_some());
-        if is_new || self.names_backups() { HISTORY_VERSION } else { GOVERNANCE_VERSION }
-    }
-
-    fn names_backups(&self) -> bool {
-        let mut subjects = self.0.grants.iter().map(|grant| &grant.subject).chain(&self.0.blocked);
-        let mut roles = self.0.grants.iter().flat_map(|grant| &grant.roles);
-        subjects.any(|subject| kind_of(subject) == BACKUP) || roles.any(|role| role == BACKUP)
+        Self(v1::Policy { version: self.0.version.saturating_add(1), ..self.0.clone() })
     }
 
     /// For how many seconds a node serves without having reached a leader.
@@ -141,14 +119,8 @@ impl Policy {
 
     /// What `tenant` wants.
     pub fn settings(&self, tenant: &str) -> Settings<'_> {
-        self.settings_in(HISTORY_VERSION, tenant)
-    }
-
-    /// The same with the defaults of this version of commands.
-    pub fn settings_in(&self, format: u32, tenant: &str) -> Settings<'_> {
-        let trash_s = if format < HISTORY_VERSION { 7 * 86_400 } else { TRASH_S };
         let own = self.0.tenants.iter().find(|own| own.name == tenant);
-        let (trash_s, deletions) = if self.0.version == 0 { (0, 0) } else { (trash_s, 10_000) };
+        let (trash_s, deletions) = if self.0.version == 0 { (0, 0) } else { (TRASH_S, 10_000) };
         Settings {
             require_approval: own.is_some_and(|own| own.require_approval),
             trash_ms: u64::from(own.and_then(|own| own.trash_retention_s).unwrap_or(trash_s)) * 1_000,

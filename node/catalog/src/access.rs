@@ -30,7 +30,7 @@ const EMERGENCY_MILLIS: u64 = 3_600_000;
 /// The policy in force.
 pub fn policy(view: &dyn View) -> Result<Policy, Error> {
     let stored = read::<v1::Policy>(view, &Table::Policy.key(&[]))?;
-    Ok(stored.map(Policy::try_from).transpose()?.unwrap_or_else(Policy::of_upgraded))
+    Ok(stored.map(Policy::try_from).transpose()?.unwrap_or_else(Policy::fallback))
 }
 
 /// Who has emergency access `now`: each subject to one patient of a tenant.
@@ -47,7 +47,7 @@ pub(crate) struct Access {
 
 impl Default for Access {
     fn default() -> Self {
-        Self { policy: Policy::of_upgraded().into() }
+        Self { policy: Policy::fallback().into() }
     }
 }
 
@@ -82,13 +82,6 @@ impl Access {
             )
             .into());
         }
-        if let Some(format) = old.message().format.filter(|format| asked.message().format < Some(*format)) {
-            let text = format!(
-                "the new policy is missing `format = {format}`; keep that line in the file, or upgrade the client, \
-                 which would otherwise drop settings that it does not support"
-            );
-            return Err(Rejection::NotAllowed(text).into());
-        }
         let layout = txn.layout;
         tiering::check_profiles(&new, layout)?;
         let mut members = layout.nodes.values().filter(|node| node.state != NodeState::Removed);
@@ -102,7 +95,7 @@ impl Access {
         // Whoever chooses the provider can be any person.
         let is_other_provider = old.message().oidc != new.message().oidc;
         for tenant in &old.message().tenants {
-            if is_other_provider || txn.settings(&tenant.name) != new.settings_in(layout.format, &tenant.name) {
+            if is_other_provider || txn.settings(&tenant.name) != new.settings(&tenant.name) {
                 approval::check_approved(txn, &tenant.name)?;
             }
         }
@@ -114,7 +107,7 @@ impl Access {
         }
         let version = new.message().version;
         // A new cluster gets its first policy while it is empty. One that was made again from its volumes gets it last, and has no past.
-        if version == 1 && txn.has_history() && state::state(txn.overlay)?.history_millis == 0 {
+        if version == 1 && state::state(txn.overlay)?.history_millis == 0 {
             history::begin(txn.overlay, txn.at)?;
         }
         let before = if version == 1 { &v1::Policy::default() } else { old.message() };

@@ -65,9 +65,9 @@ pub(crate) fn commit(
     let worth = durability.worth(layout, seal, promise);
     if let Some(same) = same_content(txn.overlay, seal, object.live.as_ref())?
         // Nothing keeps a disposable record, so it stands for no other.
-        && !(txn.is_governed() && is_disposable(&same.commit.media_type) && !is_disposable(&seal.media_type))
+        && (!is_disposable(&same.commit.media_type) || is_disposable(&seal.media_type))
         // A delete marker is empty, and no empty object.
-        && !(txn.has_buckets() && (same.commit.media_type == DELETE_MARKER) != (seal.media_type == DELETE_MARKER))
+        && (same.commit.media_type == DELETE_MARKER) == (seal.media_type == DELETE_MARKER)
         && let Some(same) = durability.still_true(layout, same, seal.strict, promise, &worth.survives)
     {
         pacsvault_model::sometimes!("recovery: put deduplicated by its content");

@@ -16,7 +16,7 @@ use crate::{
     deletion, keys,
     objects::{self, records},
     retention, shares,
-    state::{change_state, state},
+    state::change_state,
     tables::{Table, name, within},
     tiering,
     trash::Trashed,
@@ -29,12 +29,6 @@ pub(crate) fn erase(txn: &mut Txn<'_, '_>, versions: &mut Versions, study: &Exte
     versions.staging.check_settled(study)?;
     deletion::check_purge(txn, study)?;
     approval::check_approved(txn, study.tenant.as_str())?;
-    if state(txn.overlay)?.upgrading {
-        return Err(Rejection::NotAllowed(
-            "data stored by an earlier release is still being indexed; retry later".to_owned(),
-        )
-        .into());
-    }
     if study.study().is_none() || objects::objects_in(txn.overlay, study)? > 0 {
         return Err(Rejection::NotAllowed(format!(
             "cannot erase {study}: it must be a study whose objects have all been deleted"

@@ -14,7 +14,6 @@ use pacsvault_model::{
         CommittedVersion, Error, Rejection, View,
         query::{self, CollectionRow, Page, Scope, SeriesGroup},
     },
-    cluster_version::HISTORY_VERSION,
     documents::{CORRECTION, is_disposable},
     ids::{Date, Extent, LogIndex, ObjectKey, Tenant, Uid, VersionNumber, WallMillis},
     limits::LIST_ROWS_MAX,
@@ -45,18 +44,11 @@ fn is_record(record: &v1::StoredVersion) -> bool {
     record.commit.as_ref().is_some_and(|seal| !is_disposable(&seal.media_type))
 }
 
-/// Why a catalog with this version of commands in force cannot tell what it was at `time`; `None` when it can.
-pub fn unknown(view: &dyn View, format: u32, time: WallMillis) -> Result<Option<Rejection>, Error> {
-    if format < HISTORY_VERSION {
-        return Ok(Some(Rejection::UpgradePending { needed: HISTORY_VERSION, present: format }));
-    }
+/// Returns the rejection for a query as of `time` if the history does not reach back that far.
+pub fn unknown(view: &dyn View, time: WallMillis) -> Result<Option<Rejection>, Error> {
     let since = WallMillis(state(view)?.history_millis);
-    let text = || {
-        format!(
-            "point-in-time history is available only from {}, when this cluster was upgraded or recovered",
-            Date(since)
-        )
-    };
+    let text =
+        || format!("point-in-time history is available only from {}, when this cluster was recovered", Date(since));
     Ok((time < since).then(|| Rejection::NotAllowed(text())))
 }
 
@@ -305,7 +297,7 @@ pub(crate) fn note_change(
     let version = |record: Option<&v1::StoredVersion>| record.map_or(0, |record| record.version);
     let (row, was) = (timeline(name, time.0), version(before.live.as_ref()));
     let counts = before.newest > 0 && was != version(after) && before.live.iter().chain(after).any(is_record);
-    if txn.has_history() && counts && txn.overlay.get(&row)?.is_none() {
+    if counts && txn.overlay.get(&row)?.is_none() {
         txn.overlay.put(row, was.to_be_bytes().to_vec());
     }
     Ok(())

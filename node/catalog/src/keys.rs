@@ -215,10 +215,6 @@ pub(crate) fn shared_of(study: &[u8]) -> Vec<u8> {
     build(SHARED, &[study])
 }
 
-pub(crate) fn all_replaced() -> Range {
-    within(vec![REPLACED])
-}
-
 pub(crate) fn all_collections() -> Range {
     within(vec![COLLECTION])
 }

@@ -18,7 +18,6 @@ use pacsvault_model::{
         command::Govern,
         staged::{Staged, Verdict},
     },
-    cluster_version::{GOVERNANCE_VERSION, HISTORY_VERSION},
     ids::{Digest, LogIndex, Term, WallMillis},
     layout::Layout,
     policy::Policy,
@@ -35,7 +34,7 @@ use crate::{
     context::{At, Stop},
     deletion,
     digest::{self, compare_digest},
-    erasure, history, key_rotation, keys, lease, object_lock,
+    erasure, key_rotation, keys, lease, object_lock,
     overlay::Overlay,
     reencode, repair, restore, retention, shares, state, tiering,
     txn::Txn,
@@ -189,7 +188,6 @@ impl Machine {
     /// Authorizes and applies one command, and records its outcome in the audit log.
     fn execute(&mut self, overlay: &mut Overlay<'_>, at: At<'_>, command: &Command) -> Result<Outcome, Stop> {
         self.access.check_origin(at, command)?;
-        let version_before = self.cluster.version().unwrap_or(0);
         let confirmed = match command {
             Command::Settle(settle) if settle.verdict != Verdict::Abort => {
                 self.versions.staging.all().get(&settle.key).cloned()
@@ -197,18 +195,9 @@ impl Machine {
             _ => None,
         };
         let outcome = self.dispatch(overlay, at, command);
-        let Some(layout) = self.cluster.layout().filter(|layout| layout.format >= GOVERNANCE_VERSION) else {
-            return outcome;
-        };
+        let Some(layout) = self.cluster.layout() else { return outcome };
         let policy = self.access.policy();
         let txn = &mut Txn { overlay, at, layout: &layout, policy: &policy, audit: &mut self.audit };
-        if version_before < GOVERNANCE_VERSION {
-            state::change_state(txn.overlay, |state| state.upgrading = true)?;
-            retention::begin_walk(txn.overlay, at)?;
-        }
-        if txn.has_history() && version_before < HISTORY_VERSION {
-            history::begin(txn.overlay, at)?;
-        }
         command_audit::record_outcome(txn, command, &outcome, confirmed.as_deref())?;
         outcome
     }

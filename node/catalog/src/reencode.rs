@@ -63,7 +63,7 @@ pub(crate) fn replace(
         term: txn.at.term,
         index: txn.at.index,
         // When the content was stored: the past is told by that.
-        time: if txn.has_history() { present.time } else { txn.at.time },
+        time: present.time,
         highest: present.highest,
         settings: present.settings.clone(),
         // Who stored the content; who asked for this encoding stands with the deletion of the other.

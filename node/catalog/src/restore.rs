@@ -7,7 +7,6 @@ use std::collections::BTreeSet;
 
 use pacsvault_model::{
     catalog::{Rejection, history::Point, trash::VERSIONS_AT_ONCE},
-    cluster_version::HISTORY_VERSION,
     ids::{Extent, ObjectKey, VersionNumber},
     wire::{frame, v1},
 };
@@ -37,15 +36,8 @@ pub(crate) fn restore(txn: &mut Txn<'_, '_>, versions: &mut Versions, extent: &E
                 txn.overlay.put(keys::version(&name, VersionNumber(live.version)), frame(live));
             }
             txn.overlay.delete(keys::version(&name, one.version));
-            if txn.has_history() {
-                versions.set_current(txn, &one.key, &object, Some(record))?;
-            } else {
-                // The digest covers the order of rows, and version 3 writes these in this one.
-                versions.count_object(txn, &one.key, object.live.as_ref(), Some(&record))?;
-                txn.overlay
-                    .put(keys::object(&name), frame(&v1::ObjectRecord { newest: object.newest, live: Some(record) }));
-            }
-        } else if txn.has_history() {
+            versions.set_current(txn, &one.key, &object, Some(record))?;
+        } else {
             versions.set_current(txn, &one.key, &object, object.live.clone())?;
         }
         retention::note_grown(txn.overlay, txn.at, &Extent::of(&one.key));
@@ -67,7 +59,7 @@ pub(crate) fn revert(txn: &mut Txn<'_, '_>, versions: &mut Versions, key: &Objec
             (read_version(txn.overlay, &name, version)?.ok_or_else(absent)?, Vec::new())
         }
         Point::Time(time) => {
-            unknown(txn.overlay, HISTORY_VERSION, time)?.map_or(Ok(()), Err)?;
+            unknown(txn.overlay, time)?.map_or(Ok(()), Err)?;
             let Some(wanted) = current_at(txn.overlay, &name, &object, time)? else { return Ok(()) };
             (wanted, deleted_since(txn.overlay, &name, time)?)
         }

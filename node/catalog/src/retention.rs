@@ -12,9 +12,9 @@
 use bytes::Bytes;
 use pacsvault_model::{
     catalog::{Error, Rejection, View, retention::Pseudonym},
-    ids::{Date, Extent, LogIndex, Tenant, WallMillis, WriteId},
+    ids::{Date, Extent, LogIndex, Tenant, WallMillis},
     policy::Policy,
-    wire::{fixed, frame, open, parse, required, v1},
+    wire::{fixed, frame, open, v1},
 };
 
 use crate::{
@@ -22,7 +22,7 @@ use crate::{
     audit::Event,
     context::{At, Stop},
     keys,
-    objects::{note_replaced, objects_in},
+    objects::objects_in,
     overlay::Overlay,
     state::{self, change_state, state},
     tables::{Table, extent, name, read, values, within},
@@ -172,28 +172,14 @@ pub(crate) fn begin_walk(overlay: &mut Overlay<'_>, at: At<'_>) -> Result<(), Er
 }
 
 fn walk(overlay: &mut Overlay<'_>, at: At<'_>) -> Result<(), Error> {
-    let v1::GovernanceRecord { walk: Some(from), upgrading, .. } = state(overlay)? else { return Ok(()) };
-    let all = [keys::within(keys::shared_of(&[])), keys::all_collections(), keys::all_replaced()];
-    for range in all.iter().filter(|range| upgrading || **range == all[1]) {
-        let start = std::cmp::max(&range.0[..], &from[..]);
-        let rows = overlay.scan(start, &range.1, WALK_ROWS)?;
-        for (key, value) in &rows {
-            if *range == all[2] {
-                let seal = required("commit", open::<v1::StoredVersion>("replaced record", value)?.commit)?;
-                note_replaced(
-                    overlay,
-                    &Extent::of(&parse("key", seal.key)?),
-                    WriteId(fixed("write_id", &seal.write_id)?),
-                );
-            } else {
-                note_grown(overlay, at, &extent(&key[1..])?);
-            }
-        }
-        if let Some((last, _)) = rows.get(WALK_ROWS - 1) {
-            return change_state(overlay, |state| state.walk = Some(keys::after(last.clone()).into()));
-        }
+    let Some(from) = state(overlay)?.walk else { return Ok(()) };
+    let (first, end) = keys::all_collections();
+    let rows = overlay.scan(std::cmp::max(&first[..], &from[..]), &end, WALK_ROWS)?;
+    for (key, _) in &rows {
+        note_grown(overlay, at, &extent(&key[1..])?);
     }
-    change_state(overlay, |state| (state.walk, state.upgrading) = (None, false))
+    let next = rows.get(WALK_ROWS - 1).map(|(last, _)| keys::after(last.clone()).into());
+    change_state(overlay, |state| state.walk = next)
 }
 
 /// Moves the retention clock, and the walk. The same tick twice moves the clock no further than once.

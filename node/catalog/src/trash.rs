@@ -109,7 +109,7 @@ pub struct Space {
 
 /// [`Space`] of one tenant.
 pub fn space_of(view: &dyn View, layout: &Layout, policy: &Policy, tenant: Tenant) -> Result<Space, Error> {
-    let settings = policy.settings_in(layout.format, tenant.as_str());
+    let settings = policy.settings(tenant.as_str());
     let volumes = layout.volumes.values().filter(|volume| volume.state != VolumeState::Fenced);
     let share = || volumes.map(|volume| volume.capacity_bytes / ROOM_SHARE).fold(0, u64::saturating_add);
     let (bytes_max, window_s) = (settings.max_trash_bytes.unwrap_or_else(share), settings.trash_ms / 1_000);

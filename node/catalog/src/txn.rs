@@ -6,7 +6,6 @@
 //! **Invariants.** There is no rollback. A command must make all checks that can reject it before its first change.
 
 use pacsvault_model::{
-    cluster_version::{BUCKETS_VERSION, GOVERNANCE_VERSION, HISTORY_VERSION},
     layout::Layout,
     policy::{Policy, Settings},
 };
@@ -36,28 +35,11 @@ impl<'t, 'o> Txn<'t, 'o> {
 
     /// Appends `event` to the audit log, attributed to the origin of this command.
     pub fn record(&mut self, event: Event<'_>) {
-        if self.is_governed() {
-            self.audit.append(self.overlay, self.at, event);
-        }
+        self.audit.append(self.overlay, self.at, event);
     }
 
-    /// Returns the settings of `tenant`, with the defaults of the active cluster version.
+    /// Returns the settings of `tenant`, with the defaults filled in.
     pub fn settings(&self, tenant: &str) -> Settings<'t> {
-        self.policy.settings_in(self.layout.format, tenant)
-    }
-
-    /// Returns whether [`GOVERNANCE_VERSION`] is active.
-    pub fn is_governed(&self) -> bool {
-        self.layout.format >= GOVERNANCE_VERSION
-    }
-
-    /// Returns whether [`HISTORY_VERSION`] is active.
-    pub fn has_history(&self) -> bool {
-        self.layout.format >= HISTORY_VERSION
-    }
-
-    /// Returns whether [`BUCKETS_VERSION`] is active.
-    pub fn has_buckets(&self) -> bool {
-        self.layout.format >= BUCKETS_VERSION
+        self.policy.settings(tenant)
     }
 }

@@ -128,7 +128,7 @@ fn cluster() -> Vec<Command> {
         })
     };
     let init = Command::InitCluster { cluster: ClusterId([7; 16]), profiles: vec![profile], default_profile };
-    std::iter::once(init).chain((0..6).map(join)).chain([Command::Activate { version: COMMANDS_VERSION }]).collect()
+    std::iter::once(init).chain((0..6).map(join)).collect()
 }
 
 /// Key of an instance. Studies come in no order of their UIDs, as those of many scanners do.

@@ -4,7 +4,6 @@ use pacsvault_authz::{GrantScope, Permission, certificate};
 use pacsvault_catalog::buckets::{self, listing};
 use pacsvault_model::{
     catalog::{Rejection, buckets::RESERVED},
-    cluster_version::BUCKETS_VERSION,
     ids::{BucketName, Extent, Tenant},
     wire::{Invalid, optional_text, text, v1},
 };
@@ -78,7 +77,6 @@ pub async fn get_access_key(
     let find = || context.node.policy().key_pair(&request.id).cloned();
     if find().is_none() {
         context.node.confirm().await?;
-        check_buckets_supported(context)?;
     }
     let is_served = |pair: &v1::AccessKey| {
         pair.tenant.parse().is_ok_and(|it| context.may(Method::FindKeyPair.permission(), GrantScope::Tenant(&it)))
@@ -108,14 +106,6 @@ async fn authorize_listing(context: &RequestContext<'_>, permission: Permission,
         return Err(rejected(&Rejection::NotFound(format!("bucket {extent}"))).into());
     }
     context.record(context.accessed(permission.action, [extent.clone()])).await
-}
-
-/// Refuses until every node knows buckets.
-fn check_buckets_supported(context: &RequestContext<'_>) -> Result<(), Error> {
-    match context.node.replica()?.layout().map_or(0, |layout| layout.format) {
-        BUCKETS_VERSION.. => Ok(()),
-        present => Err(rejected(&Rejection::UpgradePending { needed: BUCKETS_VERSION, present }).into()),
-    }
 }
 
 fn bucket_in(extent: &str) -> Result<Extent, Invalid> {

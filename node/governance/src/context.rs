@@ -125,11 +125,9 @@ impl RequestContext<'_> {
     /// Returns when a committed record covers this access.
     pub async fn record(&self, accessed: Accessed) -> Result<(), Error> {
         let (node, origin) = (self.node, self.origin()?);
-        let layout = node.replica()?.layout();
-        let is_upgrading = layout.is_some() && !node.is_in_force();
-        if is_upgrading || audit::unrecorded(node.view()?.as_ref(), &origin, &accessed, node.now()?)?.is_empty() {
+        if audit::unrecorded(node.view()?.as_ref(), &origin, &accessed, node.now()?)?.is_empty() {
             // The study went cold since that record. The read does not depend on its recall.
-            if !is_upgrading && tiering::recalls(node.view()?.as_ref(), &origin, &accessed)? {
+            if tiering::recalls(node.view()?.as_ref(), &origin, &accessed)? {
                 let recall = Box::pin(node.propose(origin, vec![Govern::Record(accessed).into()]));
                 let _ = timeout(node.parts.env.as_ref(), DENIAL_TIMEOUT, recall).await;
             }

@@ -92,7 +92,7 @@ async fn answer(
         ActorUse::Never => None,
     };
     let requester = identity::identify(node, &caller, actor.as_deref()).await?;
-    identity::check_supported(node, &requester.principal)?;
+    identity::check_ready_for(node, &requester.principal)?;
     dispatch(&RequestContext { node, caller, requester, actor }, authorization, request).await
 }
 

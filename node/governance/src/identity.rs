@@ -2,14 +2,12 @@
 
 use pacsvault_authz::{Requester, policy::check_not_blocked};
 use pacsvault_model::{
-    catalog::Rejection,
-    cluster_version::HISTORY_VERSION,
     origin::Principal,
     policy::{DOORS, PURPOSES, check_subject, key_pair::S3},
     wire::Invalid,
 };
 use pacsvault_ports::{
-    peer::{Class, ErrorCode, RequestError, rejected},
+    peer::{Class, ErrorCode, RequestError},
     trail::Actor,
 };
 
@@ -60,14 +58,13 @@ pub async fn identify(node: &LocalNode, caller: &Principal, actor: Option<&Actor
     Ok(requester)
 }
 
-/// Rejects a principal whose kind an older member could not decode from the log. Even a denial would write it there.
-pub fn check_supported(node: &LocalNode, principal: &Principal) -> Result<(), RequestError> {
+/// Tells a backup client to retry until this node has a catalog. The fallback policy would deny it permanently.
+pub fn check_ready_for(node: &LocalNode, principal: &Principal) -> Result<(), RequestError> {
     if !matches!(principal, Principal::Backup(_)) {
         return Ok(());
     }
-    match node.replica()?.layout().map(|layout| layout.format) {
-        Some(HISTORY_VERSION..) => Ok(()),
-        Some(present) => Err(rejected(&Rejection::UpgradePending { needed: HISTORY_VERSION, present })),
+    match node.replica()?.layout() {
+        Some(_) => Ok(()),
         None => Err(RequestError::new(Class::Retry, ErrorCode::NotMember, "this node is not a cluster member yet")),
     }
 }

@@ -11,7 +11,6 @@ use pacsvault_consensus::Replica;
 use pacsvault_keys::Keys;
 use pacsvault_model::{
     catalog::{Command, View},
-    cluster_version::GOVERNANCE_VERSION,
     ids::{Digest, LogIndex, NodeName, WallMillis},
     origin::{Origin, Principal},
     policy::{Person, Policy},
@@ -88,15 +87,14 @@ impl LocalNode {
         Ok(self.replica()?.view())
     }
 
-    pub fn is_in_force(&self) -> bool {
-        (self.parts.replica)()
-            .and_then(|replica| replica.layout())
-            .is_some_and(|layout| layout.format >= GOVERNANCE_VERSION)
+    /// Returns whether this node has applied the entry that initialized the cluster.
+    pub fn is_initialized(&self) -> bool {
+        (self.parts.replica)().is_some_and(|replica| replica.layout().is_some())
     }
 
     /// The policy as applied here. Before there is a catalog, certificates alone decide.
     pub fn policy(&self) -> Arc<Policy> {
-        (self.parts.replica)().map_or_else(|| Policy::of_upgraded().into(), |replica| replica.policy())
+        (self.parts.replica)().map_or_else(|| Policy::fallback().into(), |replica| replica.policy())
     }
 
     /// The time by which rights end: the later of two clocks.

@@ -56,7 +56,7 @@ pub async fn run(node: &LocalNode) {
 }
 
 async fn maintain(node: &LocalNode, memory: &mut Memory) -> Result<(), Error> {
-    while node.is_in_force() {
+    while node.is_initialized() {
         let (replica, now) = (node.replica()?, node.parts.env.now().0);
         let (status, state) = (replica.status(), state::state(replica.view().as_ref())?);
         let leads = status.present_leader() == Some(status.node);

@@ -75,8 +75,7 @@ pub async fn list_changes(
     context.require(Method::Differences.permission(), Some(&extent)).await?;
     context.record(context.accessed("explain", [extent.clone()])).await?;
     context.node.settled().await?;
-    let format = context.node.replica()?.layout().map_or(0, |layout| layout.format);
-    let reply = context.node.scan(move |view| match history::unknown(view, format, time)? {
+    let reply = context.node.scan(move |view| match history::unknown(view, time)? {
         Some(why) => Err(rejected(&why).into()),
         None => Ok(history::differences(view, &extent, &request.page_token, time)?),
     });

@@ -195,8 +195,7 @@ async fn wait(replica: &dyn Replica, freshness: Freshness) -> Result<LogIndex, R
     }
     let applied = replica.wait(freshness).await?;
     let Some(time) = freshness.as_of() else { return Ok(applied) };
-    let format = replica.layout().map_or(0, |layout| layout.format);
-    let unknown = history::unknown(replica.view().as_ref(), format, time).map_err(|error| catalog_fault(&error))?;
+    let unknown = history::unknown(replica.view().as_ref(), time).map_err(|error| catalog_fault(&error))?;
     unknown.map_or(Ok(applied), |why| Err(rejected(&why)))
 }
 

@@ -331,7 +331,7 @@ def backup():
     vault("study delete 2.1 --tenant other --yes")
     warns("PV-TRASH-NEARLY-FULL")
 
-    # As in a cluster that was upgraded.
+    # A backup job without a grant gets a hint.
     vault("access revoke backup/main reader writer curator auditor operator emergency --all-tenants")
     vault("access revoke backup/* backup --all-tenants")
     vault("ls", "pacsvault access grant backup/main backup --all-tenants", **job)

@@ -99,7 +99,6 @@ impl From<Error> for Failure {
         let message = error.to_string();
         match error {
             Error::Request(error) => error.into(),
-            Error::UpgradePending => Self::failed(ErrorCode::UpgradePending, message),
             Error::DueDateRequired => {
                 Self::usage(format!("{message} with --due-days 0")).hint("use an operator certificate")
             }

@@ -34,7 +34,7 @@ const STUDY: u32 = 0x0020_000d;
 pub async fn run(context: &Context, args: Restore) -> Result<(), Failure> {
     let Some(time) = args.as_of else { return version(context, &args, VersionNumber(args.number.unwrap_or(0))).await };
     let (client, out) = (context.connect()?, context.out);
-    let past = client.as_of(time).await?;
+    let past = client.as_of(time);
     let extents = extents(&client, &past, &args).await?;
     let restore = PointInTimeRestore { client: &client, past: &past, time, scopes: &extents };
     let plan = restore.plan().await?;

@@ -11,10 +11,9 @@ use crate::{
         reports::Report,
         retention::Pseudonym,
         shares::Share,
-        staged::{STAGING_VERSION, Settle, Stage},
+        staged::{Settle, Stage},
         tiering,
     },
-    cluster_version::{BUCKETS_VERSION, GOVERNANCE_VERSION, HISTORY_VERSION},
     encoding::v1,
     ids::{
         ClusterId, Digest, Extent, Incarnation, LogIndex, NodeId, NodeName, ObjectKey, ProfileName, ShardIndex,
@@ -28,8 +27,11 @@ use crate::{
 pub use super::record::{CommitRecord, CommittedVersion, Deletion, Moved, StripeRecord};
 pub use crate::attribute::Attribute;
 
-/// The newest version of commands and formats that this build understands; [`Command::version`] is never above it.
-pub const COMMANDS_VERSION: u32 = 5;
+/// The highest cluster version that this build supports. [`Command::version`] never exceeds it.
+///
+/// A cluster starts at version 1. After a release, increase this number for every change that a replica of that release
+/// would not read or apply identically, and keep the old behavior until the layout's `format` reaches the new number.
+pub const COMMANDS_VERSION: u32 = 1;
 
 /// A change to the catalog.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -169,19 +171,17 @@ pub enum Command {
 }
 
 impl Command {
-    /// The version of commands that it belongs to: it may be proposed once the layout's `format` is at least this.
+    /// Returns the cluster version that must be active before this command can enter the log.
     pub fn version(&self) -> u32 {
         match self {
-            Self::Commit(seal) => seal.version(),
-            Self::Stage(stage) => stage.seal.version().max(STAGING_VERSION),
-            Self::Replace(replace) => replace.seal.version(),
+            // The command that raises the cluster version must be valid at every version.
+            Self::Activate { .. } => 0,
             Self::InitCluster { .. }
             | Self::JoinNode(_)
             | Self::AddVolume { .. }
             | Self::SetProfile { .. }
             | Self::Delete { .. }
             | Self::CompareDigest { .. }
-            | Self::Activate { .. }
             | Self::SetNodeState { .. }
             | Self::SetVolumeState { .. }
             | Self::Relocate(_)
@@ -193,10 +193,14 @@ impl Command {
             | Self::UnfenceVolume { .. }
             | Self::GrantLease { .. }
             | Self::EndLease(_)
-            | Self::Rewrap(_) => 1,
-            Self::Settle(_) => STAGING_VERSION,
-            Self::Put(_) | Self::Bucket(_) => BUCKETS_VERSION,
-            Self::Govern(govern) => govern.version(),
+            | Self::Rewrap(_)
+            | Self::Commit(_)
+            | Self::Stage(_)
+            | Self::Settle(_)
+            | Self::Replace(_)
+            | Self::Put(_)
+            | Self::Bucket(_)
+            | Self::Govern(_) => 1,
         }
     }
 }
@@ -493,30 +497,6 @@ pub enum Govern {
 }
 
 impl Eq for Govern {}
-
-impl Govern {
-    /// The version of commands that has brought it.
-    pub fn version(&self) -> u32 {
-        match self {
-            Self::SetPolicy(policy) => policy.commands_version(),
-            Self::Recover(step) => step.version(),
-            Self::Revert(..) | Self::Report(_) | Self::Share(_) | Self::Unshare(..) | Self::Tier(..) => HISTORY_VERSION,
-            Self::Request(commands) => commands.iter().map(Command::version).fold(GOVERNANCE_VERSION, u32::max),
-            Self::Record(_)
-            | Self::Retain { .. }
-            | Self::Hold(..)
-            | Self::Release(..)
-            | Self::Restore(_)
-            | Self::Purge(_)
-            | Self::Erase(_)
-            | Self::Resume(_)
-            | Self::Emergency(..)
-            | Self::Approve(_)
-            | Self::Decline(_)
-            | Self::Tick(..) => GOVERNANCE_VERSION,
-        }
-    }
-}
 
 impl From<Govern> for Command {
     fn from(govern: Govern) -> Self {

@@ -10,7 +10,6 @@ use std::{
 
 use crate::{
     attribute::Attribute,
-    cluster_version::{BUCKETS_VERSION, HISTORY_VERSION},
     encoding::v1,
     encryption::{Details, Encryption, Salt, content_bytes},
     ids::{
@@ -22,7 +21,6 @@ use crate::{
         profile::Code,
         survival::{Held, common, covers, strongest},
     },
-    limits::DETAILS_BYTES_MAX,
     origin::Origin,
     shard::{Label, ObjectLabel},
 };
@@ -90,15 +88,6 @@ impl CommitRecord {
     /// Whether its stripes have as much content as it says.
     pub fn adds_up(&self) -> bool {
         self.content_ranges().last().is_some_and(|last| last.end == self.size_bytes)
-    }
-
-    /// Returns the minimum command version required to read this record.
-    pub(super) fn version(&self) -> u32 {
-        match self.encryption.compressed {
-            _ if self.key.object().is_some() && self.encryption.details.len() > DETAILS_BYTES_MAX => BUCKETS_VERSION,
-            Some(_) => HISTORY_VERSION,
-            None => 1,
-        }
     }
 }
 

@@ -4,11 +4,10 @@ use bytes::Bytes;
 
 use crate::{
     catalog::reports::Report,
-    cluster_version::{BUCKETS_VERSION, HISTORY_VERSION},
     encoding::v1,
     ids::{Digest, Extent, ObjectKey, VersionNumber, WallMillis},
     origin::Origin,
-    policy::{Policy, key_pair::S3, kind_of},
+    policy::Policy,
 };
 
 /// One step of a recovery.
@@ -50,26 +49,6 @@ pub enum Step {
     Bucket(Extent, v1::BucketRecord),
     /// Opens the cluster again, with this policy.
     End(Policy),
-}
-
-impl Step {
-    /// The version of commands that has brought it.
-    pub(crate) fn version(&self) -> u32 {
-        match self {
-            Self::Bucket(..) => BUCKETS_VERSION,
-            Self::Backdate(all) if all.iter().any(|one| one.terms.is_some()) => BUCKETS_VERSION,
-            Self::Begin { revoked, .. } if revoked.iter().any(|subject| kind_of(subject) == S3) => BUCKETS_VERSION,
-            Self::End(policy) => policy.commands_version().max(HISTORY_VERSION),
-            Self::Begin { .. }
-            | Self::Log(_)
-            | Self::Hold { .. }
-            | Self::Dates(..)
-            | Self::Skip(..)
-            | Self::Expect(..)
-            | Self::Backdate(_)
-            | Self::Report(..) => HISTORY_VERSION,
-        }
-    }
 }
 
 /// How a version came to be.

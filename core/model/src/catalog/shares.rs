@@ -7,7 +7,7 @@ use crate::{
     ids::{Digest, Extent, Uid},
 };
 
-/// How secrets begin. They travel in the place of a person's token, so a node of an earlier release refuses them.
+/// The prefix that distinguishes the secret of a share from a user's token, which is sent in the same field.
 pub const SECRET_PREFIX: &str = "share-";
 /// 90 days: a second opinion takes weeks, and a link that is forgotten must end.
 pub const LASTS_MS_MAX: u64 = 90 * DAY_MILLIS;

@@ -23,9 +23,6 @@ use crate::{
     ids::{ObjectKey, WriteId},
 };
 
-/// The version of commands from which seals can be staged.
-pub const STAGING_VERSION: u32 = 2;
-
 /// All seals that are staged.
 pub type Staged = Arc<BTreeMap<ObjectKey, Arc<StagedCommit>>>;
 

@@ -134,10 +134,10 @@ fn lock_cluster(txn: &mut Txn<'_, '_>, staging: &Staging, access: &mut Access, r
     replace_policy(txn, access, closed)
 }
 
-/// Sets a policy, whichever version and format it names.
+/// Sets a policy, whichever version it names.
 fn replace_policy(txn: &mut Txn<'_, '_>, access: &mut Access, policy: v1::Policy) -> Result<(), Stop> {
-    let v1::Policy { version, format, .. } = *txn.policy.message();
-    access.set_policy(txn, &Policy::try_from(v1::Policy { version, format, ..policy }).map_err(refused)?)
+    let version = txn.policy.message().version;
+    access.set_policy(txn, &Policy::try_from(v1::Policy { version, ..policy }).map_err(refused)?)
 }
 
 fn import_audit_records(

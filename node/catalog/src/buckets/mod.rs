@@ -334,7 +334,7 @@ fn begin_upload(overlay: &mut Overlay<'_>, at: At<'_>, extent: &Extent, upload: 
 
 /// The terms of what is sealed through another door than S3: the default of a bucket holds there, too.
 pub(crate) fn default_settings(txn: &Txn<'_, '_>, seal: &CommitRecord) -> Result<v1::VersionSettings, Stop> {
-    match txn.has_buckets().then(|| find(txn.overlay, &Extent::of(&seal.key))).transpose()?.flatten() {
+    match find(txn.overlay, &Extent::of(&seal.key))? {
         Some(bucket) => Ok(first_terms(&bucket, txn.at, seal, v1::VersionSettings::default())?),
         None => Ok(v1::VersionSettings::default()),
     }

@@ -85,7 +85,7 @@ pub(crate) fn allow_discarding(
 ) -> Result<(), Stop> {
     doomed.iter().try_for_each(|record| object_lock::check_unlocked(txn.overlay, txn.at, key, record))?;
     let count = doomed.iter().filter(|record| counts(record)).count() as u64;
-    if count > 0 && txn.is_governed() {
+    if count > 0 {
         retention::check_free(txn, &Extent::of(key))?;
         check_trash_space(txn, &key.tenant)?;
         approval::check_approved(txn, key.tenant.as_str())?;
@@ -111,7 +111,7 @@ pub(crate) fn discard(
             txn.overlay.put(keys::version(&name, version), frame(&record));
             let until_millis = txn.at.time.0.saturating_add(trash_ms);
             let size_bytes = required("commit", record.commit)?.size_bytes;
-            let (deleted_millis, size_bytes) = if txn.has_history() { (txn.at.time.0, size_bytes) } else { (0, 0) };
+            let deleted_millis = txn.at.time.0;
             Trashed { key: key.clone(), version, until_millis, index: txn.at.index.0, deleted_millis, size_bytes }
                 .put(txn.overlay)?;
         } else {

@@ -92,21 +92,12 @@ impl Versions {
         after: &v1::ObjectRecord,
     ) -> Result<(), Error> {
         txn.overlay.put(keys::object(&keys::object_name(key)), frame(after));
-        self.count_object(txn, key, before.live.as_ref(), after.live.as_ref())
-    }
-
-    /// The counting of [`Self::store_object`].
-    pub(crate) fn count_object(
-        &mut self,
-        txn: &mut Txn<'_, '_>,
-        key: &ObjectKey,
-        before: Option<&v1::StoredVersion>,
-        after: Option<&v1::StoredVersion>,
-    ) -> Result<(), Error> {
+        let before = before.live.as_ref();
+        let after = after.live.as_ref();
         self.derived.newest(before, after)?;
         tiering::note_changed(txn.overlay, &pacsvault_model::ids::Extent::of(key), txn.at.time)?;
         let size = |record: Option<&v1::StoredVersion>| record?.commit.as_ref().map(|seal| seal.size_bytes);
-        change_collection(txn.overlay, txn.has_history().then_some(txn.at), key, size(before), size(after))
+        change_collection(txn.overlay, txn.at, key, size(before), size(after))
     }
 
     /// Indexes of a record about to be stored; answers the placement of each stripe.
@@ -224,7 +215,7 @@ impl Versions {
 /// Replaces an object of `before` bytes by one of `after` bytes in the sums of its study or bucket; `None` is no object.
 fn change_collection(
     overlay: &mut Overlay<'_>,
-    changed: Option<At<'_>>,
+    at: At<'_>,
     key: &ObjectKey,
     before: Option<u64>,
     after: Option<u64>,
@@ -245,8 +236,8 @@ fn change_collection(
     if objects == 0 {
         overlay.delete(row);
     } else {
-        let (changed_index, changed_millis) = changed.map_or((0, 0), |at| (at.index.0, at.time.0));
-        overlay.put(row, frame(&v1::CollectionRecord { objects, size_bytes, changed_index, changed_millis }));
+        let sums = v1::CollectionRecord { objects, size_bytes, changed_index: at.index.0, changed_millis: at.time.0 };
+        overlay.put(row, frame(&sums));
     }
     Ok(())
 }

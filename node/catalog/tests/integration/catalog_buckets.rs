@@ -38,7 +38,7 @@ use crate::catalog_support::{
     buckets::{
         Counting, Shown, amend, bucket, change, delete, done, is_swept, list, object, put, put_with, shown, with_bucket,
     },
-    encryption, instance, key, origin, seal, spare, upgrade, volume,
+    encryption, instance, key, origin, seal, spare, volume,
 };
 
 const DAY: u64 = 86_400_000;
@@ -461,9 +461,8 @@ fn the_default_of_a_bucket_holds_at_every_door_and_needs_a_policy() {
     let retentions = [1, 2, 3].map(|version| terms_of(&replica, version).unwrap().retention);
     assert_eq!(retentions, [Some(until(3, true)), None, Some(until(3, true))]);
 
-    let mut upgraded = Replica::with_cluster();
-    upgraded.apply(START, upgrade());
-    upgraded.refused(START, change(Kind::Create(true)));
+    let mut without_policy = Replica::with_cluster();
+    without_policy.refused(START, change(Kind::Create(true)));
 }
 
 #[test]

@@ -170,7 +170,7 @@ fn a_released_state_loads_and_is_readable() {
     let rows = golden().into_iter();
     let state: State = rows.filter_map(|(name, bytes)| Some((unhex(name.strip_prefix("state/")?), bytes))).collect();
     let kinds: std::collections::BTreeSet<u8> = state.keys().map(|key| key[0]).collect();
-    assert_eq!(kinds.len(), 28, "a row of each kind: {kinds:x?}");
+    assert_eq!(kinds.len(), 29, "a row of each kind: {kinds:x?}");
     let machine = Machine::load(&state).unwrap();
     assert!(!machine.derived_stale());
     let layout = machine.layout().unwrap();

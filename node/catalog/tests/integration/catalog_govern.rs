@@ -11,10 +11,9 @@ use pacsvault_catalog::{
 use pacsvault_model::{
     audit::{Tree, leaf_hash},
     catalog::{
-        COMMANDS_VERSION, Command, CommitRecord, Outcome, Rejection, Relocate, Replace,
+        Command, CommitRecord, Outcome, Rejection, Relocate, Replace,
         audit::Accessed,
         command::Govern,
-        history::Point,
         staged::{Settle, Verdict},
     },
     ids::{Extent, LogIndex, ShardIndex, StripeIndex, VersionNumber, WallMillis},
@@ -23,9 +22,7 @@ use pacsvault_model::{
     wire::{Proposal, raw, v1},
 };
 
-use crate::catalog_support::{
-    ALL, Replica, START, encryption, instance, key, origin, seal, spare, stage, upgrade, upgrade_to, volume,
-};
+use crate::catalog_support::{ALL, Replica, START, encryption, instance, key, origin, seal, spare, stage, volume};
 
 const KEY: &str = "main/1.2/1.3/1.4";
 const DAY: u64 = 86_400_000;
@@ -48,16 +45,8 @@ fn set(policy: v1::Policy) -> Govern {
 
 /// A cluster with two versions of [`KEY`].
 fn governed(tenant: v1::TenantPolicy) -> Replica {
-    governed_in(COMMANDS_VERSION, tenant)
-}
-
-/// The same with this version of commands in force.
-fn governed_in(version: u32, tenant: v1::TenantPolicy) -> Replica {
     let mut replica = Replica::with_cluster();
-    replica.apply(START, upgrade_to(version));
-    let mut first = policy(0, tenant);
-    first.grants.retain(|grant| version > 3 || grant.subject != "backup/*");
-    done(&mut replica, set(first));
+    done(&mut replica, set(policy(0, tenant)));
     replica.sealed(START, seal(KEY, "first", instance(START, 1)));
     replica.sealed(START, seal(KEY, "second", instance(START, 2)));
     replica
@@ -219,15 +208,7 @@ fn an_approval_is_another_persons_once_and_within_a_day() {
 
 #[test]
 fn custody_has_every_step_and_erasure_takes_all_keys_but_no_record() {
-    // Replicas of two releases must write the same bytes for these commands.
-    assert_eq!(custody_and_erasure(3), "a96cba95c1341d3f042f0995aac483b9335714bedd02d71fae2abbd0144d66a0");
-    assert_eq!(custody_and_erasure(4), "bd0f73eacdd9af060cf1f796bcedcc08adc339227f1e2568439577beb534f522");
-    custody_and_erasure(COMMANDS_VERSION);
-}
-
-/// Answers the digest of the state at the end.
-fn custody_and_erasure(version: u32) -> String {
-    let mut replica = governed_in(version, v1::TenantPolicy::default());
+    let mut replica = governed(v1::TenantPolicy::default());
     replica.add_spare(1);
     let (staged, expected) = ("main/1.2/1.3/1.5", (0..6).map(volume).collect());
     done(&mut replica, stage(staged, instance(START, 4)));
@@ -276,14 +257,18 @@ fn custody_and_erasure(version: u32) -> String {
         tree.push(1, leaf_hash(line.as_bytes()), |_, _| ());
         assert_eq!(audit::tree(&replica.state, tree.size()).unwrap().root(), tree.root());
     }
-    replica.machine.digest().to_string()
+    // Replicas of different builds must write the same bytes for these commands.
+    assert_eq!(
+        replica.machine.digest().to_string(),
+        "9460f6f4ab919cd296f1b55151a6999db02b1f2a687f56c9a3ec427c57a3f2b2"
+    );
 }
 
 #[test]
-fn what_was_re_encoded_and_deleted_before_the_upgrade_is_found_and_erased() {
+fn erasure_destroys_the_keys_of_a_replaced_encoding() {
     let mut replica = Replica::with_cluster();
     replica.sealed(START, seal(KEY, "first", instance(START, 1)));
-    replica.apply(START, [vec![re_encode(), delete(1)], upgrade()].concat());
+    replica.apply(START, vec![re_encode(), delete(1)]);
     assert_eq!(retention::due(&replica.state, None, None, 9).unwrap()[0].0, study());
     done(&mut replica, Govern::Erase(study()));
     assert!(by_instance(&replica.state, instance(START, 1)).unwrap().unwrap().commit.encryption.study.is_empty());
@@ -305,60 +290,4 @@ fn an_approved_purge_takes_nothing_that_was_deleted_after_it_was_asked_for() {
     let approve = waiting(&replica);
     by(&mut replica, "user/bob", approve);
     assert!(!may_be_swept(&replica, 1));
-}
-
-#[test]
-fn a_program_that_does_not_know_key_pairs_cannot_drop_them() {
-    let mut replica = governed(v1::TenantPolicy::default());
-    let (name, id, encrypted_secret, tenant) = ("pacs".into(), "ABC".into(), "00".into(), "main".into());
-    let access_keys = vec![v1::AccessKey { name, id, encrypted_secret, tenant, grants: Vec::new() }];
-    done(&mut replica, set(v1::Policy { access_keys, ..policy(1, v1::TenantPolicy::default()) }));
-    let stored = pacsvault_catalog::access::policy(&replica.state).unwrap().message().clone();
-    let without = v1::Policy { access_keys: Vec::new(), ..stored };
-    let as_older = set(v1::Policy { format: None, ..without.clone() });
-    assert!(matches!(replica.refused(START, as_older.into()), Rejection::NotAllowed(_)));
-    done(&mut replica, set(without));
-}
-
-#[test]
-fn until_version_5_is_in_force_a_bucket_is_written_as_the_release_before_does() {
-    const OBJECT: &str = "main/@plans/a/b";
-    let (mut replica, plans) = (governed_in(4, v1::TenantPolicy::default()), Extent::of(&key(OBJECT)));
-    // Version 5 gives a meaning to this name, and to the second media type.
-    let part = "main/@plans/.pacsvault/uploads/0/00001";
-    let types = ["text/plain", "application/vnd.pacsvault.delete-marker", "application/vnd.pacsvault.part"];
-    let writes = [OBJECT, part].into_iter().flat_map(|name| types.map(|media_type| (name, media_type)));
-    for ((name, media_type), number) in writes.zip(10..) {
-        let new = seal(name, &(number / 2).to_string(), instance(START, number));
-        replica.sealed(START + number, CommitRecord { media_type: media_type.into(), ..new });
-    }
-    let replaces = instance(START, 10);
-    let anew =
-        CommitRecord { encryption: encryption(&key(OBJECT), replaces), ..seal(OBJECT, "5", instance(START, 20)) };
-    let seal = CommitRecord { media_type: types[0].into(), ..anew };
-    let all = |name| Command::Delete { key: key(name), version: None };
-    let history = [
-        Command::Replace(Box::new(Replace { seal, version: VersionNumber(1), replaces })),
-        Govern::Revert(key(OBJECT), Point::Version(VersionNumber(1))).into(),
-        all(OBJECT),
-        all(part),
-        Govern::Restore(plans.clone()).into(),
-        all(part),
-        Govern::Purge(plans.clone()).into(),
-        all(OBJECT),
-        Govern::Revert(key(OBJECT), Point::Time(WallMillis(START + 50))).into(),
-        Command::Delete { key: key(OBJECT), version: Some(VersionNumber(1)) },
-        stage("main/@plans/staged", instance(START, 21)),
-        Govern::Hold(plans, "case".into(), raw(&[])).into(),
-    ];
-    for (command, second) in history.into_iter().zip(1..) {
-        let outcome = replica.one(START + second * 1_000, command);
-        assert!(!matches!(outcome, Outcome::Rejected(_)), "step {second}: {outcome:?}");
-    }
-    replica.refused(START, all(OBJECT));
-    tick(&mut replica, 31, 31);
-    assert_eq!(
-        replica.machine.digest().to_string(),
-        "5f7090d3e1e2aae0a58c11ec80b19cbb8d29ef5904339132f614b562de3c6df9"
-    );
 }

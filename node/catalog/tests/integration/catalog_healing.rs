@@ -396,7 +396,7 @@ fn a_replacement_keeps_version_and_content_and_the_old_encoding_may_be_swept() {
     let replace = Replace { seal: seal.clone(), version: VersionNumber(1), replaces: id };
     let outcome = replica.one(START + 7, Command::Replace(Box::new(replace.clone())));
     let Outcome::Sealed { sealed, first: true } = outcome else { panic!("{outcome:?}") };
-    assert_eq!((sealed.version, sealed.degraded, sealed.time), (VersionNumber(1), false, WallMillis(START + 7)));
+    assert_eq!((sealed.version, sealed.degraded, sealed.time), (VersionNumber(1), false, WallMillis(START)));
     assert_eq!(sealed.durability[0], Failures { sites: 2, nodes: 0 });
     assert_eq!(lookup(&replica.state, &key(KEY), Some(VersionNumber(1))).unwrap().as_ref(), Some(&*sealed));
     assert_eq!(lookup(&replica.state, &key(KEY), None).unwrap().unwrap().version, VersionNumber(2));

@@ -283,6 +283,8 @@ fn lasts(seal: &CommitRecord, contract: &DurabilityTarget, layout: &Layout) -> b
 struct Model {
     time: u64,
     objects: BTreeMap<ObjectKey, Vec<Version>>,
+    /// The entry that last added or deleted a version of each key.
+    changed: BTreeMap<ObjectKey, LogIndex>,
     /// Encodings that others took the place of, as deleted.
     replaced: Vec<(VersionNumber, Version)>,
     quarantined: BTreeSet<(WriteId, StripeIndex)>,
@@ -327,7 +329,7 @@ impl Model {
     }
 
     /// What the catalog should say, in short.
-    fn seal(&mut self, layout: &Layout, seal: &CommitRecord) -> String {
+    fn seal(&mut self, layout: &Layout, index: LogIndex, seal: &CommitRecord) -> String {
         let answered = self.answered.get(&seal.write_id).and_then(|record| self.stands_for(*record, &seal.key));
         if let Some((number, known)) = self.stands_for(seal.write_id, &seal.key).or(answered) {
             let same = known.seal.key == seal.key && known.seal.content_id == seal.content_id;
@@ -356,6 +358,7 @@ impl Model {
         if !keeps(seal, &promise.minimum_durability, layout) || (seal.strict && !whole) {
             return "too weak".to_owned();
         }
+        self.changed.insert(seal.key.clone(), index);
         let versions = self.objects.entry(seal.key.clone()).or_default();
         versions.push(Version { seal: seal.clone(), degraded: !whole, deleted: None });
         format!("version {} first, degraded {}", versions.len(), !whole)
@@ -370,6 +373,7 @@ impl Model {
         for (number, version) in (1..).map(VersionNumber).zip(versions) {
             if version.deleted.is_none() && wanted.is_none_or(|wanted| wanted == number) {
                 version.deleted = Some(index);
+                self.changed.insert(key.clone(), index);
                 self.quarantined.retain(|(instance, _)| *instance != version.seal.write_id);
                 deleted.push(number);
             }
@@ -471,11 +475,8 @@ impl Model {
 
     /// What the catalog should say.
     fn expects(&mut self, layout: &Layout, index: LogIndex, command: &Command, outcome: &Outcome) -> String {
-        if command.version() > layout.format {
-            return "upgrade pending".to_owned();
-        }
         match command {
-            Command::Commit(seal) => self.seal(layout, seal),
+            Command::Commit(seal) => self.seal(layout, index, seal),
             Command::Delete { key, version } => self.delete(index, key, *version),
             Command::Relocate(relocate) => self.relocate(layout, relocate),
             Command::ReportDamage { volume, shards } => self.damage(*volume, shards),
@@ -515,7 +516,6 @@ fn said(outcome: &Outcome) -> String {
         Outcome::Rejected(Rejection::NotFound(_)) => "not found".to_owned(),
         Outcome::Rejected(Rejection::Changed(_)) => "changed".to_owned(),
         Outcome::Rejected(Rejection::NotAllowed(_)) => "not allowed".to_owned(),
-        Outcome::Rejected(Rejection::UpgradePending { .. }) => "upgrade pending".to_owned(),
         other => format!("{other:?}"),
     }
 }
@@ -577,7 +577,10 @@ fn check_reads(replica: &Replica, model: &Model, rows_max: usize) {
         assert!(!versions.is_empty());
         let Some((_, version)) = model.newest(key) else { continue };
         let collection = key.collection();
-        let empty = CollectionRow { collection: collection.clone(), objects: 0, size_bytes: 0, changed: LogIndex(0) };
+        let changes =
+            model.changed.iter().filter(|(other, _)| other.tenant == key.tenant && other.collection() == collection);
+        let changed = changes.map(|(_, index)| *index).max().unwrap();
+        let empty = CollectionRow { collection: collection.clone(), objects: 0, size_bytes: 0, changed };
         let row = sums.entry(collection).or_insert(empty);
         row.objects += 1;
         row.size_bytes += version.seal.size_bytes;

@@ -18,7 +18,7 @@ use pacsvault_model::{
 };
 use proptest::prelude::*;
 
-use crate::catalog_support::{Replica, START, encryption, instance, key, seal, stage, upgrade};
+use crate::catalog_support::{Replica, START, encryption, instance, key, seal, stage};
 
 const KEYS: [&str; 8] = [
     "main/1.2/1.3/1.4",
@@ -37,7 +37,6 @@ type Snapshot = BTreeMap<ObjectKey, (u32, u64)>;
 
 fn governed(tenant: v1::TenantPolicy) -> Replica {
     let mut replica = Replica::with_cluster();
-    replica.apply(START, upgrade());
     let tenants = vec![v1::TenantPolicy { name: "main".into(), max_deletions_per_hour: Some(0), ..tenant }];
     let policy = v1::Policy { tenants, ..Policy::first().message().clone() };
     assert_eq!(replica.one(START, Govern::SetPolicy(policy.try_into().unwrap()).into()), Outcome::Done);
@@ -224,10 +223,10 @@ fn a_full_trash_refuses_and_what_has_left_the_window_is_told_as_purged() {
 }
 
 #[test]
-fn an_upgraded_cluster_does_not_guess_what_was_before() {
+fn history_of_a_recovered_catalog_starts_with_its_first_policy() {
     let mut replica = Replica::with_cluster();
     replica.sealed(START, seal(KEYS[0], "first", instance(START, 1)));
-    replica.apply(START + 10, upgrade());
+    assert_eq!(replica.one(START + 10, Govern::SetPolicy(Policy::first()).into()), Outcome::Done);
     replica.sealed(START + 20, seal(KEYS[0], "second", instance(START, 2)));
     assert!(matches!(replica.refused(START + 30, revert(KEYS[0], START + 9)), Rejection::NotAllowed(_)));
     assert_eq!(shown(&replica, Some(START + 10))[&key(KEYS[0])], (1, 5));

@@ -1,7 +1,7 @@
 //! What a recovery may do in `apply`, and when it may not.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
-use crate::catalog_support::{Replica, START, instance, key, origin, seal, upgrade};
+use crate::catalog_support::{Replica, START, instance, key, origin, seal};
 use bytes::Bytes;
 use pacsvault_catalog::{audit, objects::lookup};
 use pacsvault_model::catalog::command::Govern;
@@ -26,7 +26,6 @@ fn takes(replica: &mut Replica, step: Step) -> bool {
 /// A cluster with so many holds, each with a reason.
 fn cluster(holds: u8) -> Replica {
     let mut replica = Replica::with_cluster();
-    replica.apply(START, upgrade());
     for number in 0..holds {
         let (study, name) = (format!("main/9.{}", number % 3).parse().unwrap(), format!("case-{holds}-{number}"));
         assert!(is_done(&mut replica, Govern::Hold(study, name, raw(&[holds, number]))));
@@ -89,7 +88,8 @@ fn a_log_with_a_gap_or_another_root_is_refused() {
     assert!(takes(&mut new, begin(&old)));
     assert!(!takes(&mut new, begin(&cluster(6))));
     assert!(!takes(&mut new, Step::Log(all[1..].to_vec())));
-    all[3].0 = all[3].0.replace("operator/admin", "operator/other");
+    let hold = all.len() - 2;
+    all[hold].0 = all[hold].0.replace("operator/admin", "operator/other");
     assert!(!takes(&mut new, Step::Log(all)));
 }
 

@@ -8,14 +8,12 @@ use pacsvault_model::{
         command::Govern,
         reports::{Kind, Report, State},
     },
-    cluster_version::{GOVERNANCE_VERSION, HISTORY_VERSION},
     ids::WallMillis,
     origin::Origin,
-    policy::Policy,
     wire::{Proposal, v1},
 };
 
-use crate::catalog_support::{Replica, START, origin, upgrade};
+use crate::catalog_support::{Replica, START, origin};
 
 const DAY: u64 = 86_400_000;
 const JOB: &str = "backup/main";
@@ -30,12 +28,6 @@ fn tell(replica: &mut Replica, by: &str, day: u64, report: v1::JobReport) -> Out
     replica.propose(START + day * DAY, proposal).remove(0)
 }
 
-fn upgraded() -> Replica {
-    let mut replica = Replica::with_cluster();
-    replica.apply(START, upgrade());
-    replica
-}
-
 /// The day of the last good backup, that on which the next is due, and how it stands on `day`.
 fn standing(replica: &Replica, day: u64) -> (u64, u64, State) {
     let record = reports::records(&replica.state, &[Kind::Backup]).unwrap().remove(0);
@@ -45,7 +37,7 @@ fn standing(replica: &Replica, day: u64) -> (u64, u64, State) {
 
 #[test]
 fn only_a_good_report_moves_the_dates_and_a_job_cannot_put_them_far() {
-    let mut replica = upgraded();
+    let mut replica = Replica::with_cluster();
     tell(&mut replica, JOB, 1, good("main", START + 3 * DAY));
     assert_eq!([standing(&replica, 3), standing(&replica, 4)], [(1, 3, State::Good), (1, 3, State::Overdue)]);
     tell(&mut replica, JOB, 5, v1::JobReport { ok: false, ..good("main", START + 9 * DAY) });
@@ -73,7 +65,7 @@ fn only_a_good_report_moves_the_dates_and_a_job_cannot_put_them_far() {
 
 #[test]
 fn a_job_undoes_nothing_that_an_operator_has_found() {
-    let (mut replica, alice) = (upgraded(), "operator/alice");
+    let (mut replica, alice) = (Replica::with_cluster(), "operator/alice");
     tell(&mut replica, JOB, 1, good("main", START + 3 * DAY));
     tell(&mut replica, alice, 2, v1::JobReport { ok: false, ..good("main", 0) });
     for ok in [false, true] {
@@ -91,7 +83,7 @@ fn a_job_undoes_nothing_that_an_operator_has_found() {
 
 #[test]
 fn a_job_cannot_fill_the_catalog() {
-    let mut replica = upgraded();
+    let mut replica = Replica::with_cluster();
     let mut taken = |day, names: &dyn Fn(u64) -> String| {
         let tries = 0..=REPORTS_PER_HOUR_MAX;
         tries.filter(|at| tell(&mut replica, JOB, day, good(&names(*at), 0)) == Outcome::Done).count()
@@ -102,14 +94,4 @@ fn a_job_cannot_fill_the_catalog() {
     for detail in ["a".repeat(301), "two\nlines".to_owned()] {
         assert!(Report::try_from(v1::JobReport { detail, ..good("main", 0) }).is_err());
     }
-}
-
-#[test]
-fn nothing_that_names_a_backup_reaches_replicas_of_the_release_before() {
-    let refused = tell(&mut Replica::with_cluster(), "operator/alice", 0, good("main", 0));
-    assert!(matches!(refused, Outcome::Rejected(Rejection::UpgradePending { .. })), "{refused:?}");
-    let revoking = v1::Policy { blocked: vec![JOB.to_owned()], ..Policy::of_upgraded().message().clone() };
-    let versions =
-        [Policy::of_upgraded(), Policy::first(), revoking.try_into().unwrap()].map(|it| it.commands_version());
-    assert_eq!(versions, [GOVERNANCE_VERSION, HISTORY_VERSION, HISTORY_VERSION]);
 }

@@ -10,13 +10,14 @@ use pacsvault_catalog::{
 };
 use pacsvault_model::{
     catalog::{
-        Error, View, ViewError,
+        COMMANDS_VERSION, Error, View, ViewError,
         command::{Command, CommitRecord, Deletion, Outcome, Rejection},
     },
     ids::{Digest, Incarnation, LogIndex, NodeId, ShardIndex, StripeIndex, VersionNumber, VolumeId, WallMillis},
     layout::{DurabilityTarget, Failures, NodeState, Profile, VolumeState, profile::Code},
     limits::WRITE_WINDOW_MILLIS,
     receipt::Receipt,
+    wire::{frame, open, v1},
 };
 
 use crate::catalog_support::{
@@ -506,6 +507,16 @@ fn a_record_of_a_newer_format_stops_the_replica() {
     }
     let loaded = pacsvault_catalog::Machine::load(&replica.state);
     assert!(matches!(loaded, Err(Error::Format { format: 2, .. })));
+}
+
+#[test]
+fn a_catalog_with_an_unsupported_cluster_version_is_not_loaded() {
+    for version in COMMANDS_VERSION + 1..=COMMANDS_VERSION + 4 {
+        let mut replica = Replica::with_cluster();
+        let meta = replica.state.values_mut().next().expect("the meta record has the lowest key");
+        *meta = frame(&v1::Meta { format: version, ..open("meta record", meta).unwrap() });
+        assert_eq!(pacsvault_catalog::Machine::load(&replica.state).err(), Some(Error::Version { version }));
+    }
 }
 
 #[test]

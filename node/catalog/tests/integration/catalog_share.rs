@@ -12,7 +12,7 @@ use pacsvault_model::{
     wire::{frame, raw, v1},
 };
 
-use crate::catalog_support::{Replica, START, upgrade};
+use crate::catalog_support::{Replica, START};
 
 const DAY: u64 = 86_400_000;
 
@@ -37,15 +37,9 @@ fn revoke(number: usize) -> Command {
     Govern::Unshare("main/1.2".parse().unwrap(), pacsvault_model::catalog::shares::id(digest(number))).into()
 }
 
-fn cluster() -> Replica {
-    let mut replica = Replica::with_cluster();
-    replica.apply(START, upgrade());
-    replica
-}
-
 #[test]
 fn a_proposal_that_comes_again_neither_revives_nor_prolongs_a_share() {
-    let mut replica = cluster();
+    let mut replica = Replica::with_cluster();
     replica.apply(START, vec![make(1), make(2), revoke(1)]);
     assert_eq!(replica.apply(START + DAY / 2, vec![make(1), make(2), revoke(1)]), vec![Outcome::Done; 3]);
     let in_force = [DAY - 1, DAY].map(|later| shares::count(&replica.state, WallMillis(START + later)).unwrap());
@@ -58,7 +52,7 @@ fn a_proposal_that_comes_again_neither_revives_nor_prolongs_a_share() {
 
 #[test]
 fn shares_are_bounded_and_those_that_have_ended_are_cleared() {
-    let mut replica = cluster();
+    let mut replica = Replica::with_cluster();
     replica.one(START, make(0));
     // Each that is made reads all others: these are put there.
     let id = pacsvault_model::catalog::shares::id(digest(0));

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::catalog_support::{ALL, Replica, START, instance, key, origin, seal, upgrade, volume};
+use crate::catalog_support::{ALL, Replica, START, instance, key, origin, seal, volume};
 use pacsvault_catalog::objects::lookup;
 use pacsvault_model::catalog::command::{Command, CommittedVersion, Outcome, Rejection};
 use pacsvault_model::catalog::staged::{Holding, Settle, Verdict, verdict};
@@ -30,8 +30,6 @@ fn found(replica: &Replica) -> Option<CommittedVersion> {
 /// A replica that was restarted with one seal staged, and the record that its writer was told.
 fn staged() -> (Replica, CommittedVersion) {
     let mut replica = Replica::with_cluster();
-    assert!(matches!(replica.refused(START, stage()), Rejection::UpgradePending { .. }));
-    replica.apply(START, upgrade());
     let told = replica.one(START, stage());
     replica.reload();
     assert_eq!(replica.one(START, stage()), told, "repeating is safe");

@@ -17,7 +17,7 @@ use pacsvault_model::{
     },
 };
 
-use crate::catalog_support::{ALL, Replica, START, instance, key, origin, profile, seal, stripe, upgrade};
+use crate::catalog_support::{ALL, Replica, START, instance, key, origin, profile, seal, stripe};
 
 const KEY: &str = "main/1.2/1.3/1.4";
 const CONTENT: &str = "twenty bytes of this";
@@ -43,7 +43,6 @@ fn set_tier(replica: &mut Replica, day: u64, after_days: Option<u32>, cold_profi
 /// One instance in the profile `near`, stored on day 0.
 fn stored(after_days: Option<u32>) -> Replica {
     let mut replica = Replica::with_cluster();
-    replica.apply(START, upgrade());
     let near = Profile { name: "near".parse().unwrap(), code: Code::new(2, 4).unwrap(), ..profile() };
     replica.one(START, Command::SetProfile { profile: near.clone(), make_default: false });
     assert_eq!(set_tier(&mut replica, 0, after_days, None), Outcome::Done);
@@ -213,11 +212,6 @@ fn a_compressed_version_is_the_same_content_under_the_same_key_from_version_4_on
         "the same content is recognised"
     );
     assert_eq!(Vec::from_iter(again.commit.content_ranges()), [0..8, 8..16, 16..20]);
-
-    for command in [Command::Commit(Box::new(good.seal.clone())), Command::Replace(Box::new(good)), step(Step::Freeze)]
-    {
-        assert!(matches!(Replica::with_cluster().refused(START, command), Rejection::UpgradePending { needed: 4, .. }));
-    }
-    // Replicas of the last release write the same line into the audit log.
+    // Audit records omit the tier settings of a policy unless they are set.
     assert!(!serde_json::to_string(&v1::TenantPolicy::default()).unwrap().contains("cold"));
 }

@@ -11,11 +11,15 @@ use std::{
 use crate::support::{Cluster, join_with, site};
 use pacsvault_consensus::Options;
 use pacsvault_model::{
-    catalog::{Command, Outcome, Rejection},
+    catalog::{COMMANDS_VERSION, Command, Outcome, Rejection},
     ids::{LogIndex, NodeId, VolumeId},
     layout::NodeState,
+    wire::{frame, open, v1},
 };
-use pacsvault_ports::peer::Freshness;
+use pacsvault_ports::{
+    kv::{Batch, Durability, Kv},
+    peer::Freshness,
+};
 
 fn volume(number: u64) -> VolumeId {
     VolumeId((u128::from(number) + 1).to_be_bytes())
@@ -61,6 +65,50 @@ async fn what_an_older_member_could_not_read_never_enters_the_log() {
     let outcomes = cluster.replica(2).propose_own(mixed).await.expect("decided");
     assert_eq!(outcomes, vec![Outcome::Done, pending, Outcome::Done]);
     cluster.until_equal().await;
+}
+
+/// Rewrites the stored cluster version of a stopped node, as if an earlier release had written its catalog.
+fn store_cluster_version(cluster: &Cluster, id: u64, version: u32) {
+    const META_KEY: [u8; 1] = [1];
+    let store = cluster.nodes[&id].state.open();
+    let stored = store.get(&META_KEY).expect("the store is readable").expect("the meta record exists");
+    let meta = v1::Meta { format: version, ..open("meta record", &stored).expect("the meta record is valid") };
+    let mut batch = Batch::default();
+    batch.put(META_KEY.to_vec(), frame(&meta));
+    store.write(batch, Durability::Synced).expect("the store is writable");
+    store.flush().expect("the store is writable");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn leader_activates_the_version_that_all_members_support() {
+    let mut cluster = Cluster::found(|_| ()).await;
+    cluster.grow(3, 3).await;
+    cluster.until_equal().await;
+    for id in 1..=3 {
+        cluster.stop(id).await;
+        store_cluster_version(&cluster, id, COMMANDS_VERSION - 1);
+    }
+    let version = |cluster: &Cluster, id| cluster.replica(id).layout().map(|layout| layout.format);
+    cluster.start(1).await;
+    assert_eq!(version(&cluster, 1), Some(COMMANDS_VERSION - 1));
+    cluster.start(2).await;
+    cluster.start(3).await;
+    let is_active = |cluster: &Cluster| (1..=3).all(|id| version(cluster, id) == Some(COMMANDS_VERSION));
+    cluster.until("the new version is active", is_active).await;
+    assert_eq!(propose(&cluster, 1, add(1)).await, Outcome::Done);
+    cluster.until_equal().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn node_with_an_unsupported_cluster_version_does_not_start() {
+    let mut cluster = Cluster::found(|_| ()).await;
+    cluster.stop(1).await;
+    let version = COMMANDS_VERSION + 1;
+    store_cluster_version(&cluster, 1, version);
+    let error = cluster.try_start_as(1, 1).await.err().expect("the replica does not start");
+    let causes = std::iter::successors(Some(&error as &dyn std::error::Error), |error| error.source());
+    let message = Vec::from_iter(causes.map(ToString::to_string)).join(": ");
+    assert!(message.contains(&format!("cluster version {version} is active, but this binary")), "{message}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

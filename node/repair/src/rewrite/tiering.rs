@@ -26,7 +26,6 @@ use pacsvault_model::{
         query::{self, Scope},
         tiering::Step,
     },
-    cluster_version::HISTORY_VERSION,
     encryption::stored_bytes,
     ids::{Extent, ObjectKey, ProfileName, Tenant, Term, VersionNumber, WallMillis},
     layout::{Layout, profile::Code},
@@ -219,8 +218,7 @@ impl TierMover {
         term: Term,
         progress: &mut TieringProgress,
     ) -> Result<Round, RequestError> {
-        let layout =
-            self.replica.layout().filter(|layout| layout.format >= HISTORY_VERSION && self.rewriter.leads(term));
+        let layout = self.replica.layout().filter(|_| self.rewriter.leads(term));
         let Some(layout) = layout else {
             self.report(&v1::TierTotals::default(), Vec::new());
             return Ok(Round::Rest);

@@ -37,11 +37,7 @@ use super::{
     registration::{JOIN_DEADLINE, PROBE_DEADLINE, RETRY_EVERY, Registrar},
     registry::{Founding, Membership, Registry},
 };
-use crate::{
-    identity::{FORMAT_VERSION, MemberIdentity},
-    launcher::Launcher,
-    slots::ReplicaSlot,
-};
+use crate::{identity::MemberIdentity, launcher::Launcher, slots::ReplicaSlot};
 
 /// By how much the clocks of a founder and its operator may differ.
 const CLOCKS_APART_MILLIS: u64 = 3_600_000;
@@ -296,7 +292,7 @@ impl MembershipManager {
         let origin = Origin { principal: caller, ..replica.origin() };
         let mut commands = vec![init, Command::JoinNode(self.registrar.introduction())];
         if let Some(policy) = self.first_policy.get() {
-            commands.extend([Command::Activate { version: FORMAT_VERSION }, Govern::SetPolicy(policy.clone()).into()]);
+            commands.push(Govern::SetPolicy(policy.clone()).into());
         }
         let outcomes = replica.propose(Proposal::new(origin, commands)).await?;
         match outcomes.get(1) {

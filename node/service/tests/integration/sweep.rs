@@ -129,7 +129,6 @@ async fn what_is_staged_is_kept_beyond_its_window() {
     let own = own_volume();
     let (replica, bed) = member(1, &own).await;
     hold(&own, instance(START, 1)).await;
-    replica.apply(START, catalog::upgrade());
     replica.apply(START, vec![catalog::stage("main/1.2/1.3/1.4", instance(START, 1))]);
     replica.apply(START + 2 * WRITE_WINDOW_MILLIS, Vec::new());
     assert_eq!(bed.node.sweeper().sweep(&own).await, Ok(0));
@@ -229,7 +228,6 @@ async fn a_copy_left_behind_is_swept_when_its_stripe_is_whole_elsewhere() {
 async fn a_copy_of_what_is_held_is_not_swept_on_a_nodes_word_that_it_has_moved() {
     let own = own_volume();
     let (replica, bed, moved) = left_behind(&own).await;
-    replica.apply(START, catalog::upgrade());
     let join = JoinNode { version: COMMANDS_VERSION, ..catalog::join(6) };
     applied(&replica, START, Command::JoinNode(join));
     applied(&replica, START, relocate(moved, spare(0), ALL, volume(6)));

@@ -21,7 +21,7 @@ use pacsvault_model::{
     },
 };
 
-use super::{Replica, START, State, instance, key, seal, upgrade};
+use super::{Replica, START, State, instance, key, seal};
 
 /// The bucket.
 pub fn bucket() -> Extent {
@@ -36,7 +36,6 @@ pub fn object(name: &str) -> String {
 /// A cluster with a policy, in which it was made so.
 pub fn with_bucket(create: Kind) -> Replica {
     let mut replica = Replica::with_cluster();
-    replica.apply(START, upgrade());
     done(&mut replica, Govern::SetPolicy(Policy::first()).into());
     done(&mut replica, change(create));
     replica

@@ -175,17 +175,6 @@ pub fn join(number: u8) -> JoinNode {
     }
 }
 
-/// Puts the newest version of commands in force in the test cluster.
-pub fn upgrade() -> Vec<Command> {
-    upgrade_to(pacsvault_model::catalog::COMMANDS_VERSION)
-}
-
-/// The same with this version.
-pub fn upgrade_to(version: u32) -> Vec<Command> {
-    let upgraded = (0..NODES).map(|node| Command::JoinNode(JoinNode { version, ..join(node) }));
-    upgraded.chain([Command::Activate { version }]).collect()
-}
-
 /// Stages a seal of one whole stripe.
 pub fn stage(name: &str, id: WriteId) -> Command {
     Command::Stage(Box::new(Stage { seal: seal(name, "abcd", id), epochs: vec![1; NODES.into()] }))
