@@ -18,7 +18,8 @@ use serde_json::{Value, json};
 
 use crate::failure::Failure;
 
-pub use pacsvault_view::text::{counted, failures, path_text, size_text, span_text, time_text};
+pub use pacsvault_model::text::size_text;
+pub use pacsvault_view::text::{counted, failures, path_text, span_text, time_text};
 
 /// Where results go.
 #[derive(Debug, Clone, Copy)]

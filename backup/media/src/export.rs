@@ -24,6 +24,7 @@ use pacsvault_model::{
     catalog::{CommittedVersion, command::Attribute, reports::Kind},
     documents::{CORRECTION, correction_of, is_disposable},
     ids::{Collection, LogIndex, Uid, WallMillis},
+    text::size_text,
     wire::v1,
 };
 use pacsvault_ports::{
@@ -34,7 +35,7 @@ use pacsvault_runtime::wall_now;
 use pacsvault_security::Role;
 use pacsvault_view::{
     buckets::is_marker,
-    text::{path_text, size_text, time_text},
+    text::{path_text, time_text},
 };
 
 use crate::{FILES_MAX, Flaw, Item, Label, Medium, Writer, register, verify};

@@ -28,4 +28,5 @@ pub mod policy;
 pub mod probe;
 pub mod receipt;
 pub mod shard;
+pub mod text;
 pub mod wire;

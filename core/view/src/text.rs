@@ -8,21 +8,6 @@ use pacsvault_model::{
     layout::{Failures, Layout, NodeState, VolumeState},
 };
 
-/// `1536` as `1.5 KiB`.
-pub fn size_text(bytes: u64) -> String {
-    const UNITS: [&str; 6] = ["B", "KiB", "MiB", "GiB", "TiB", "PiB"];
-    let (mut unit, mut scale) = (0, 1_u64);
-    while unit + 1 < UNITS.len() && bytes / scale >= 1024 {
-        unit += 1;
-        scale *= 1024;
-    }
-    if unit == 0 {
-        return format!("{bytes} B");
-    }
-    let tenths = u128::from(bytes) * 10 / u128::from(scale);
-    format!("{}.{} {}", tenths / 10, tenths % 10, UNITS[unit])
-}
-
 /// `90` seconds as `1.5 min`.
 pub fn span_text(seconds: u64) -> String {
     let tenths = |unit: u64| {
@@ -151,11 +136,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sizes_and_spans_read_as_people_expect() {
-        assert_eq!(size_text(0), "0 B");
-        assert_eq!(size_text(1536), "1.5 KiB");
-        assert_eq!(size_text(16 << 20), "16.0 MiB");
-        assert_eq!(size_text(u64::MAX), "16383.9 PiB");
+    fn spans_read_as_people_expect() {
         assert_eq!((span_text(59), span_text(90)), ("59 s".to_owned(), "1.5 min".to_owned()));
         assert_eq!((span_text(7_200), span_text(14 * 86_400)), ("2.0 h".to_owned(), "14.0 d".to_owned()));
     }

@@ -3,11 +3,12 @@
 use pacsvault_model::{
     catalog::reports::{self, Kind, State},
     ids::WallMillis,
+    text::size_text,
     wire::v1,
 };
 use serde_json::{Value, json};
 
-use crate::text::{ago, labeled, size_text, span_text, time_text};
+use crate::text::{ago, labeled, span_text, time_text};
 
 /// Tenants that a line names; the fullest come first.
 const WINDOWS_NAMED: usize = 3;

@@ -25,10 +25,11 @@ use pacsvault_model::{
         plan::{Topology, check_possible},
         survival::{Held, survives},
     },
+    text::size_text,
 };
 
 use crate::{
-    text::{bytes_text, stripes_text},
+    text::stripes_text,
     what_if::{add, seconds_for},
 };
 
@@ -74,7 +75,7 @@ pub fn drain_plan(
     if weakened.stripes > 0 {
         reasons.push(format!(
             "{} in {} would fall below the durability target on the remaining volumes",
-            bytes_text(weakened.content_bytes),
+            size_text(weakened.content_bytes),
             stripes_text(weakened.stripes)
         ));
     }
@@ -231,8 +232,8 @@ impl<'a> Elsewhere<'a> {
         let total = free(&everywhere);
         reasons.push(format!(
             "{} must be moved, and the remaining volumes have {} free, excluding a {RESERVE_PERCENT}% reserve",
-            bytes_text(bytes),
-            bytes_text(total)
+            size_text(bytes),
+            size_text(total)
         ));
         if self.untold > 0 && bytes > 0 {
             reasons.push(format!("volumes that have not reported their free space count as full: {}", self.untold));
@@ -246,9 +247,9 @@ impl<'a> Elsewhere<'a> {
                 let names: Vec<&str> = sites.iter().map(SiteName::as_str).collect();
                 reasons.push(format!(
                     "to meet the durability target, {} must move to site {}, where only {} is free",
-                    bytes_text(needed),
+                    size_text(needed),
                     names.join(" or "),
-                    bytes_text(free(sites))
+                    size_text(free(sites))
                 ));
             }
         }

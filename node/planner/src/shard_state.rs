@@ -13,11 +13,12 @@ use pacsvault_model::{
     health::{StripeState, Sums},
     ids::{NodeId, ProfileName, ShardIndex, SiteName, VolumeId},
     layout::{Node, NodeState, VolumeState},
+    text::size_text,
 };
 
 use crate::{
     situation::Situation,
-    text::{bytes_text, duration_text, stripes_text},
+    text::{duration_text, stripes_text},
 };
 
 /// A volume gets nothing while less than this many shards of the size in question have room …
@@ -232,7 +233,7 @@ impl<'a> Facts<'a> {
 
     /// What is held back, why, and until when. `shard_bytes` of the sums are those of all shards concerned.
     pub(super) fn held_back(&self, hold: &Hold, sums: Sums) -> String {
-        let what = format!("{} in {}", bytes_text(sums.shard_bytes), stripes_text(sums.stripes));
+        let what = format!("{} in {}", size_text(sums.shard_bytes), stripes_text(sums.stripes));
         match hold {
             Hold::Site(_) | Hold::Node(_) => {
                 format!("{what}: {} {}", self.reason(hold), self.until(hold))

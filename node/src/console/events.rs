@@ -12,9 +12,10 @@ use pacsvault_model::{
     health::{Tier, report::Health},
     ids::{NodeId, SiteName, VolumeId, WallMillis},
     layout::{Layout, NodeState, VolumeState},
+    text::size_text,
 };
 use pacsvault_ports::peer::{ErrorCode, Warning};
-use pacsvault_view::text::{counted, size_text, time_text, volume_name};
+use pacsvault_view::text::{counted, time_text, volume_name};
 use serde_json::{Value, json};
 
 /// Events kept: some hundred bytes each.
