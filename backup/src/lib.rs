@@ -11,11 +11,13 @@
 //! [`repository`] (opening one, and its snapshots), [`snapshot`] (reading one), [`contents`] (its tables of contents),
 //! [`facts`] (what the catalog knew), [`run`], `walk` and `source` (making a snapshot), [`restore`] and [`verify`] (files out, with their
 //! digests checked), [`retention`] (which snapshots may go), [`recover`] (a snapshot back into a cluster),
-//! [`restore_test`] (restoring sample studies), [`job`] (reporting results to the cluster), [`entry`] (the snapshot list).
+//! [`restore_test`] (restoring sample studies), [`job`] (reporting results to the cluster), [`entry`] (the snapshot list),
+//! [`environment`] (the location and password from the environment variables of restic).
 
 mod backend;
 pub mod contents;
 pub mod entry;
+pub mod environment;
 mod error;
 pub mod facts;
 pub mod job;

@@ -32,6 +32,56 @@ pub struct Retirement {
     pub active: u32,
 }
 
+/// A new set of recovery shares for the root key. The shares are secret, so this type does not implement `Debug`.
+pub struct ShareExport {
+    /// The encoded shares.
+    pub lines: Vec<String>,
+    /// The same shares, each with instructions for its holder.
+    pub texts: Vec<String>,
+    path: PathBuf,
+    guarded: Guarded,
+}
+
+impl ShareExport {
+    /// Splits the root key of the keyring at `path` into `count` shares, any `threshold` of which can recover it.
+    pub fn new(path: &Path, count: u8, threshold: u8) -> Result<Self, Error> {
+        let guarded = load(path)?;
+        let keyring = &guarded.keyring;
+        let root = load_root_key(path)?;
+        // Reject the root key of another cluster now. Otherwise, the mistake would be found only during a recovery.
+        keyring.clone().with_generations(&root, 1, WallMillis(0))?;
+        let lines = shares::split(&root, keyring.cluster, count, threshold)?;
+        let text = |(number, line): (usize, &String)| {
+            format!(
+                "pacsvault cluster {}: recovery share {number} of {count}\nAny {threshold} shares can recover all \
+                 encryption keys: pacsvault key import --keyring keyring.toml FILE...\nKeep this share secret, and store \
+                 it separately from the other shares.\n\n{line}\n",
+                keyring.cluster
+            )
+        };
+        let texts: Vec<String> = (1..).zip(&lines).map(text).collect();
+        Ok(Self { lines, texts, path: path.to_owned(), guarded })
+    }
+
+    /// Writes each share to its own file in `dir`. An existing file is never replaced.
+    pub fn write_files(&self, dir: &Path) -> Result<(), Error> {
+        fs::create_dir_all(dir).map_err(|error| Error::file("create the directory", dir, error))?;
+        for (text, number) in self.texts.iter().zip(1..) {
+            let file = dir.join(format!("share-{number}.txt"));
+            pacsvault_files::write(&file, text.as_bytes(), 0o600, Taken::Keep)
+                .map_err(|error| Error::file("write", &file, error))?;
+        }
+        Ok(())
+    }
+
+    /// Records the export in the keyring. Call this only after the shares were written or printed successfully,
+    /// because it clears the warning that the keys cannot be recovered.
+    pub fn record_delivery(mut self) -> Result<(), Error> {
+        self.guarded.keyring.exported = Some(wall_now());
+        Ok(self.guarded.save(&self.path, Taken::Replace)?)
+    }
+}
+
 /// Rejects a directory that already contains keys, because they may be the only means to decrypt stored data.
 pub fn check_absent(dir: &Path) -> Result<(), Error> {
     let existing = [KEYRING, ROOT_KEY].map(|name| dir.join(name)).into_iter().find(|path| path.exists());

@@ -3,11 +3,14 @@
 //! The functions in this crate print nothing. They return results as values and report progress through callbacks,
 //! and the `pacsvault` command formats both.
 
+pub mod audit;
 pub mod discovery;
+pub mod drain;
 pub mod error;
 pub mod key_bundle;
 pub mod keyring;
 pub mod kubernetes;
 pub mod redundancy;
 pub mod restore;
+pub mod retry;
 pub mod scrub;

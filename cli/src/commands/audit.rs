@@ -1,22 +1,18 @@
 //! The `audit` commands, and the audit records of a study for the commands that show them.
-//!
-//! **Invariants.** An export gets its file name only after it has been verified. A saved checkpoint is replaced only by
-//! a checkpoint that is consistent with it.
 
 use std::{
     collections::BTreeSet,
-    fs::{self, File},
-    io::{self, BufRead, BufReader, BufWriter, Write},
+    fs, io,
     path::{Path, PathBuf},
 };
 
+use pacsvault_admin::audit::{self, Progress, Verification, Verified};
 use pacsvault_authz::{GrantScope, Permission, policy::grants_allow};
 use pacsvault_cli_args::audit::{Audit, Forward, Show};
 use pacsvault_client::{
     Client,
-    audit::{Verifier, parse_record, verification_error},
+    audit::{parse_record, verification_error},
 };
-use pacsvault_files::{Draft, Taken};
 use pacsvault_model::{
     audit::Record,
     ids::{Extent, Uid},
@@ -24,7 +20,6 @@ use pacsvault_model::{
 };
 use pacsvault_ports::peer::ErrorCode;
 use pacsvault_runtime::wall_now;
-use pacsvault_security::checkpoint::Checkpoint;
 use pacsvault_syslog::{self as syslog, Event, Forwarder};
 use serde_json::{Value, json};
 
@@ -46,22 +41,23 @@ async fn all_audited(context: &Context, client: &Client) -> Result<ReadAuditLogR
     Ok(ReadAuditLogRequest { scope: extent, ..ReadAuditLogRequest::default() })
 }
 
-/// Passes the lines of all pages to `each`; answers the checkpoint.
-async fn walk(
-    context: &Context,
-    client: &Client,
-    mut asked: ReadAuditLogRequest,
-    mut each: impl FnMut(v1::AuditLine) -> Result<(), Failure>,
-) -> Result<String, Failure> {
-    let bar = context.out.count_bar(0).with_finish(indicatif::ProgressFinish::AndClear);
-    loop {
-        let page = client.audit_log().read_page(&mut asked).await?;
-        bar.suspend(|| page.lines.into_iter().try_for_each(&mut each))?;
-        if page.next == page.size {
-            return Ok(page.checkpoint);
-        }
-        bar.set_length(page.size);
-        bar.set_position(page.next);
+/// A progress bar that is cleared when it is dropped.
+struct Bar(indicatif::ProgressBar);
+
+impl Bar {
+    fn new(context: &Context) -> Self {
+        Self(context.out.count_bar(0).with_finish(indicatif::ProgressFinish::AndClear))
+    }
+}
+
+impl Progress for Bar {
+    fn suspend<T>(&self, process_page: impl FnOnce() -> T) -> T {
+        self.0.suspend(process_page)
+    }
+
+    fn update(&self, position: u64, size: u64) {
+        self.0.set_length(size);
+        self.0.set_position(position);
     }
 }
 
@@ -101,7 +97,7 @@ async fn show_records(context: &Context, args: Show) -> Result<(), Failure> {
         args.by.as_ref().is_none_or(|by| who == by || who.split_once('/').is_some_and(|(_, name)| name == by))
     };
     let mut actions = BTreeSet::new();
-    let note = |line: v1::AuditLine| {
+    let note = |line: v1::AuditLine| -> Result<(), Failure> {
         let it = parse_record(&line.line)?;
         actions.insert(it.action.clone());
         let is_wanted = [&it.by, &it.behind, &it.asked_by].into_iter().any(is_meant)
@@ -115,7 +111,7 @@ async fn show_records(context: &Context, args: Show) -> Result<(), Failure> {
         }
         Ok(())
     };
-    walk(context, &client, asked, note).await?;
+    audit::read(&client, asked, Bar::new(context), note).await?;
     show(context.out, &fields, rows);
     if args.action.is_some_and(|action| !actions.contains(&action)) {
         remark(format!(
@@ -129,17 +125,12 @@ async fn show_records(context: &Context, args: Show) -> Result<(), Failure> {
 /// All records about a study.
 pub async fn history(context: &Context, client: &Client, extent: String) -> Result<Vec<Value>, Failure> {
     let mut all = Vec::new();
-    let note = |line: v1::AuditLine| {
+    let note = |line: v1::AuditLine| -> Result<(), Failure> {
         all.push(value(&parse_record(&line.line)?, &line.reason));
         Ok(())
     };
-    walk(
-        context,
-        client,
-        ReadAuditLogRequest { scope: extent, include_phi: true, ..ReadAuditLogRequest::default() },
-        note,
-    )
-    .await?;
+    let request = ReadAuditLogRequest { scope: extent, include_phi: true, ..ReadAuditLogRequest::default() };
+    audit::read(client, request, Bar::new(context), note).await?;
     Ok(all)
 }
 
@@ -153,7 +144,8 @@ fn ca_pem(context: &Context) -> Result<String, Failure> {
     })?)
 }
 
-fn tell(context: &Context, signed: &Checkpoint, omitted: u64, earlier: Option<u64>) {
+fn print_verified(context: &Context, verified: Verified) {
+    let Verified { checkpoint: signed, omitted, previous_size: earlier } = verified;
     let (records, time) = (signed.size - omitted, time_text(signed.time_millis));
     let value = json!({"records": records, "omitted": omitted, "root": signed.root, "signed_at": time, "previous_checkpoint_size": earlier});
     context.out.either(&value, || {
@@ -172,69 +164,35 @@ fn tell(context: &Context, signed: &Checkpoint, omitted: u64, earlier: Option<u6
 async fn verify(
     context: &Context,
     file: Option<PathBuf>,
-    kept: Option<PathBuf>,
-    mut partial: bool,
+    checkpoint: Option<PathBuf>,
+    partial: bool,
 ) -> Result<(), Failure> {
     let ca_pem = ca_pem(context)?;
-    let earlier = kept.as_deref().filter(|path| path.exists()).map(read).transpose()?;
-    let earlier = earlier.map(|line| Checkpoint::verify(&line, &ca_pem)).transpose()?;
-    let size = earlier.as_ref().map(|earlier| earlier.size);
-    let (mut verifier, mut last) = (Verifier::since(earlier), None);
-    if let Some(path) = &file {
-        let unreadable = |error| Failure::file("read", path, &error);
-        for line in BufReader::new(File::open(path).map_err(unreadable)?).lines() {
-            last.replace(line.map_err(unreadable)?).map_or(Ok(()), |line| verifier.push_line(&line))?;
-        }
+    let verification = Verification::new(&ca_pem, checkpoint.as_deref())?;
+    let verified = if let Some(path) = &file {
+        verification.verify_file(path, partial)?
     } else {
         let client = context.connect()?;
-        let all = ReadAuditLogRequest { proof: true, ..all_audited(context, &client).await? };
-        partial |= !all.scope.is_empty();
-        // In two parts, so that no hash stands for records on both sides of the earlier checkpoint.
-        for (from, size) in [(0, size.or(Some(0))), (size.unwrap_or(0), None)] {
-            last = Some(
-                walk(context, &client, ReadAuditLogRequest { from, size, ..all.clone() }, |it| {
-                    Ok(verifier.push_line(&it.line)?)
-                })
-                .await?,
-            );
-        }
-    }
-    let last = last.unwrap_or_default();
-    let signed = verifier.finish(&last, &ca_pem)?;
-    if verifier.omitted > 0 && !partial {
-        let failure = Failure::from(verification_error(format!("{} records are omitted", verifier.omitted)));
-        return Err(failure.hint("if this is an export of a single study or tenant, add --partial"));
-    }
-    if let (Some(path), None) = (kept, file) {
-        let written = pacsvault_files::write(&path, format!("{last}\n").as_bytes(), 0o644, Taken::Replace);
-        written.map_err(|error| Failure::file("write", &path, &error))?;
-    }
-    tell(context, &signed, verifier.omitted, size);
+        let request = all_audited(context, &client).await?;
+        verification.verify_cluster(&client, request, partial, || Bar::new(context)).await?
+    };
+    print_verified(context, verified);
     Ok(())
 }
 
 async fn export(context: &Context, out: Option<PathBuf>, study: Option<Uid>, first: u64) -> Result<(), Failure> {
     let client = context.connect()?;
-    let mut asked = ReadAuditLogRequest { proof: true, first, ..all_audited(context, &client).await? };
+    let mut request = ReadAuditLogRequest { first, ..all_audited(context, &client).await? };
     if let Some(study) = study {
-        asked.scope = Extent::of_study(&client.config().tenant, study).to_string();
+        request.scope = Extent::of_study(&client.config().tenant, study).to_string();
     }
-    let path = out.as_deref().unwrap_or(Path::new("standard output"));
-    let unwritable = |error: io::Error| Failure::file("write", path, &error);
-    let mut draft = out.as_ref().map(|path| Draft::beside(path, 0o600)).transpose().map_err(unwritable)?;
-    let (mut stdout, mut verifier) = (io::stdout(), Verifier::default());
-    let mut file = BufWriter::new(draft.as_mut().map_or(&mut stdout as &mut dyn Write, |draft| draft));
-    let write = |it: v1::AuditLine| {
-        verifier.push_line(&it.line)?;
-        writeln!(file, "{}", it.line).map_err(unwritable)
-    };
-    let last = walk(context, &client, asked, write).await?;
-    let signed = verifier.finish(&last, &ca_pem(context)?)?;
-    writeln!(file, "{last}").and_then(|()| file.flush()).map_err(unwritable)?;
-    drop(file);
-    if let Some(draft) = draft {
-        draft.publish(path, Taken::Keep).map_err(|refused| unwritable(refused.into()))?;
-        tell(context, &signed, verifier.omitted, None);
+    let load_ca = || ca_pem(context);
+    if let Some(path) = &out {
+        let verified = audit::export_to_file(&client, request, path, Bar::new(context), load_ca).await?;
+        print_verified(context, verified);
+    } else {
+        let name = Path::new("standard output");
+        audit::export(&client, request, io::stdout(), name, Bar::new(context), load_ca).await?;
     }
     Ok(())
 }
@@ -261,6 +219,18 @@ async fn forward(context: &Context, args: Forward) -> Result<(), Failure> {
         format!("Sent {} that the syslog server was missing.", counted(count, "record"))
     });
     Ok(())
+}
+
+impl From<audit::Error> for Failure {
+    fn from(error: audit::Error) -> Self {
+        match error {
+            audit::Error::File { .. } => Self::failed(ErrorCode::FileError, error.to_string()),
+            audit::Error::Request(error) => error.into(),
+            audit::Error::SavedCheckpoint(error) => error.into(),
+            audit::Error::Omitted(_) => Self::from(verification_error(error))
+                .hint("if this is an export of a single study or tenant, add --partial"),
+        }
+    }
 }
 
 impl From<syslog::Error> for Failure {

@@ -1,11 +1,12 @@
 //! The `repair` commands, which monitor automatic repair and retry failed repairs.
 
+use pacsvault_admin::retry;
 use pacsvault_cli_args::Repair;
 use pacsvault_model::health::report::Health;
 use pacsvault_view::json;
 use serde_json::json;
 
-use super::shared::{health, retry};
+use super::shared::health;
 use crate::{
     context::Context,
     failure::Failure,

@@ -2,6 +2,7 @@
 //!
 //! **Invariants.** Success only when every stored byte could still be read.
 
+use pacsvault_admin::retry;
 use pacsvault_cli_args as args;
 use pacsvault_model::{
     health::{
@@ -17,10 +18,7 @@ use pacsvault_view::{
 };
 
 use crate::{
-    commands::shared::{
-        health::{data_amount, stripes, tiers_words},
-        retry,
-    },
+    commands::shared::health::{data_amount, stripes, tiers_words},
     context::Context,
     failure::Failure,
     output::{size_text, span_text},

@@ -5,15 +5,12 @@
 
 mod bundle;
 
-use std::{
-    fs,
-    path::{Path, PathBuf},
-};
+use std::path::{Path, PathBuf};
 
-use pacsvault_admin::keyring::{self, Retirement, load, load_root_key};
+use pacsvault_admin::keyring::{self, Retirement, ShareExport, load};
 use pacsvault_cli_args::{Key, Provider as Guard};
 use pacsvault_files::Taken;
-use pacsvault_keys::{Guarded, Provider, shares};
+use pacsvault_keys::{Guarded, Provider};
 use pacsvault_model::ids::WallMillis;
 use pacsvault_ports::peer::ErrorCode;
 use pacsvault_runtime::wall_now;
@@ -45,7 +42,7 @@ pub async fn run(context: &Context, command: Key) -> Result<(), Failure> {
             let from = WallMillis(wall_now().0 + u64::try_from(within.as_millis()).unwrap_or(u64::MAX));
             rotate(context, &path()?, from)
         }
-        Key::Export { shares, threshold, out } => export(context, &path()?, (shares, threshold), out.as_deref()),
+        Key::Export { shares, threshold, out } => export(context, &path()?, shares, threshold, out.as_deref()),
         Key::Import { files, generations } => import(context, &path()?, &files, generations),
         Key::Backup(args) => bundle::backup(context, &path()?, &args),
         Key::Restore { bundle, shares, to } => bundle::restore(context, &bundle, &to, &shares),
@@ -150,43 +147,27 @@ async fn retire(context: &Context, path: &Path) -> Result<(), Failure> {
     Ok(())
 }
 
-fn export(context: &Context, path: &Path, (count, threshold): (u8, u8), out: Option<&Path>) -> Result<(), Failure> {
-    let Guarded { mut keyring, provider } = load(path)?;
-    let root = load_root_key(path)?;
-    // Shares of another cluster's root would be found out on the day when they are needed.
-    keyring.clone().with_generations(&root, 1, WallMillis(0))?;
-    let lines = shares::split(&root, keyring.cluster, count, threshold)?;
-    let text = |(number, line): (usize, &String)| {
-        format!(
-            "pacsvault cluster {}: recovery share {number} of {count}\nAny {threshold} shares can recover all \
-             encryption keys: pacsvault key import --keyring keyring.toml FILE...\nKeep this share secret, and store \
-             it separately from the other shares.\n\n{line}\n",
-            keyring.cluster
-        )
-    };
-    let texts: Vec<String> = (1..).zip(&lines).map(text).collect();
+fn export(context: &Context, path: &Path, count: u8, threshold: u8, out: Option<&Path>) -> Result<(), Failure> {
+    let export = ShareExport::new(path, count, threshold)?;
     if let Some(dir) = out {
-        fs::create_dir_all(dir).map_err(|error| Failure::file("create the directory", dir, &error))?;
-        for (text, number) in texts.iter().zip(1..) {
-            let file = dir.join(format!("share-{number}.txt"));
-            pacsvault_files::write(&file, text.as_bytes(), 0o600, Taken::Keep)
-                .map_err(|error| Failure::file("write", &file, &error))?;
-        }
+        export.write_files(dir)?;
     }
     let files = out.map(path_text);
-    let printed = if out.is_some() { Vec::new() } else { lines.clone() };
+    let printed = if out.is_some() { Vec::new() } else { export.lines.clone() };
     context.out.either(&json!({"shares": printed, "threshold": threshold, "dir": files}), || match &files {
         Some(dir) => {
-            format!("Wrote {} to {dir}. Print them, then delete the files.", counted(lines.len(), "recovery share"))
+            format!(
+                "Wrote {} to {dir}. Print them, then delete the files.",
+                counted(export.lines.len(), "recovery share")
+            )
         }
-        None => texts.join("\n"),
+        None => export.texts.join("\n"),
     });
     if is_incomplete() {
         // The failure is told at the end. Nobody has these shares: the warning must stay.
         return Ok(());
     }
-    keyring.exported = Some(wall_now());
-    Guarded { keyring, provider }.save(path, Taken::Replace)?;
+    export.record_delivery()?;
     remark(format!(
         "{HAND_OUT} This clears the warning in `pacsvault status`.\nYou can delete recovery.key after you have stored \
          the shares safely and run `pacsvault key backup`."

@@ -5,22 +5,20 @@
 
 use std::time::Duration;
 
+use pacsvault_admin::drain::{Error, Monitor, POLL_INTERVAL, Progress, Rebuild, Removal, check_safe};
 use pacsvault_cli_args::{Drain, Remove, Undrain};
 use pacsvault_client::Client;
 use pacsvault_model::{
     catalog::command::DrainTarget,
-    health::{
-        Loss,
-        report::{DrainPlan, WhatIf},
-    },
-    layout::{Layout, Node, NodeState, VolumeState},
+    health::report::DrainPlan,
+    layout::{Layout, Node, NodeState},
 };
-use pacsvault_ports::peer::{Class, ErrorCode, RequestError};
+use pacsvault_ports::peer::{ErrorCode, RequestError};
 use pacsvault_view::text::{labeled, volume_name};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
-use super::{health::stripes, retry};
+use super::health::stripes;
 use crate::{
     context::Context,
     failure::Failure,
@@ -28,12 +26,8 @@ use crate::{
     resolve,
 };
 
-/// Pause between two looks at how much is left.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// Without a terminal for the bar, a line of progress this often.
 const TELL_EVERY: Duration = Duration::from_secs(10);
-/// How long nobody may be able to tell how much is left: longer than an election.
-const SILENCE_MAX: Duration = Duration::from_secs(60);
 /// What stops a drain, for those who no longer watch it.
 const STOPS: &str = "to cancel the drain, run `pacsvault node undrain` or `pacsvault volume undrain`";
 
@@ -42,7 +36,7 @@ pub async fn drain(context: &Context, args: Drain) -> Result<(), Failure> {
     let client = context.connect()?;
     let layout = client.layout().await?;
     let (target, name) = resolve::cluster::target(&layout, &args.target)?;
-    let plan = retry::during_election(async || client.admin().drain_plan(target).await).await?;
+    let plan = pacsvault_admin::drain::plan(&client, target).await?;
     context.out.either(&plan_value(&plan, &name), || plan_words(&plan, &name, &layout));
     check_safe(&plan, &name)?;
     if args.dry_run {
@@ -58,7 +52,7 @@ pub async fn drain(context: &Context, args: Drain) -> Result<(), Failure> {
         context.out.either(&begun, || format!("Started draining {name}. {next}"));
         return Ok(());
     }
-    let emptied = wait_until_empty(context, &client, target, plan, STOPS).await?;
+    let emptied = wait_until_empty(context, &client, target, &plan, STOPS).await?;
     let took = span_text(emptied.as_secs());
     context.out.either(&json!({"drained": name, "seconds": emptied.as_secs()}), || {
         let next = match target {
@@ -74,55 +68,40 @@ pub async fn drain(context: &Context, args: Drain) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Refuses what would break a contract.
-fn check_safe(plan: &DrainPlan, name: &str) -> Result<(), Failure> {
-    if plan.safe {
-        return Ok(());
-    }
-    let text = format!("cannot drain {name} safely: {}", plan.reasons.join("; "));
-    Err(Failure::failed(ErrorCode::TargetUnachievable, text)
-        .hint("add a node or a volume first; `pacsvault cluster plan` shows what each topology can tolerate"))
-}
-
 async fn wait_until_empty(
     context: &Context,
     client: &Client,
     target: DrainTarget,
-    first: DrainPlan,
+    first: &DrainPlan,
     next: &str,
 ) -> Result<Duration, Failure> {
-    let began = Instant::now();
-    let (mut told, mut answered) = (began, began);
-    let mut total = first.moves.shard_bytes;
-    let bar = context.out.bytes_bar(total);
+    let mut monitor = Monitor::new(target, first.moves.shard_bytes);
+    let mut printed_at = Instant::now();
+    let bar = context.out.bytes_bar(first.moves.shard_bytes);
     // The listener outlives each iteration, because a signal that arrives while there is none is discarded.
     let mut interrupted = std::pin::pin!(tokio::signal::ctrl_c());
     loop {
-        match client.admin().drain_plan(target).await {
-            Ok(plan) if plan.empty => {
+        match monitor.poll(client).await {
+            Ok(Progress::Empty(elapsed)) => {
                 bar.finish_and_clear();
-                return Ok(began.elapsed());
+                return Ok(elapsed);
             }
-            Ok(plan) => {
-                answered = Instant::now();
-                let left = plan.moves.shard_bytes;
-                // Writes that were under way still land there.
-                total = total.max(left);
-                bar.set_length(total);
-                bar.set_position(total - left);
-                if bar.is_hidden() && told.elapsed() >= TELL_EVERY {
-                    told = Instant::now();
+            Ok(Progress::Moving { plan, total_bytes }) => {
+                bar.set_length(total_bytes);
+                bar.set_position(total_bytes - plan.moves.shard_bytes);
+                if bar.is_hidden() && printed_at.elapsed() >= TELL_EVERY {
+                    printed_at = Instant::now();
                     tell_progress(client, &plan).await;
                 }
             }
-            Err(fault) if fault.class == Class::Retry && answered.elapsed() < SILENCE_MAX => {}
+            Ok(Progress::Unavailable) => {}
             Err(fault) => {
                 bar.abandon();
                 return Err(still_draining(fault, next));
             }
         }
         tokio::select! {
-            () = sleep(LOOK_EVERY) => {}
+            () = sleep(POLL_INTERVAL) => {}
             _ = &mut interrupted => {
                 bar.abandon();
                 let text = "stopped waiting; data continues to move in the background";
@@ -192,14 +171,12 @@ pub async fn remove(context: &Context, args: Remove) -> Result<(), Failure> {
     if args.gone && !give_up(context, &client, &layout, node, &args).await? {
         return Ok(());
     }
-    let plan = retry::during_election(async || client.admin().drain_plan(DrainTarget::Node(node.id)).await).await?;
-    check_empty(&plan, node)?;
-    check_safe(&plan, &format!("node {}", node.name))?;
+    let removal = Removal::plan(&client, node).await?;
     if !args.yes {
         let text = format!("permanently removing node {} requires confirmation", node.name);
         return Err(Failure::usage(text).hint("add --yes to confirm"));
     }
-    client.admin().remove_node(node.id).await?;
+    removal.apply(&client).await?;
     let value = json!({"removed": node.name.as_str(), "node": node.id.0});
     context.out.either(&value, || {
         format!("Removed node {}. Stop its process; its machine and disks can then be reused.", node.name)
@@ -215,14 +192,8 @@ async fn give_up(
     node: &Node,
     args: &Remove,
 ) -> Result<bool, Failure> {
-    let answers =
-        client.admin().status().await.nodes.iter().any(|view| view.id == Some(node.id) && view.answer.is_ok());
-    check_gone(node, answers)?;
-    let loss = Loss { nodes: vec![node.id], ..Loss::default() };
-    let what_if = retry::during_election(async || client.admin().what_if(loss.clone()).await).await?;
-    check_rebuildable(&what_if, node)?;
-    let target = DrainTarget::Node(node.id);
-    let plan = retry::during_election(async || client.admin().drain_plan(target).await).await?;
+    let rebuild = Rebuild::plan(client, layout, node).await?;
+    let plan = &rebuild.plan;
     let (bytes, count) = (size_text(plan.moves.shard_bytes), stripes(plan.moves.stripes));
     if !args.yes {
         let text = format!(
@@ -231,10 +202,7 @@ async fn give_up(
         );
         return Err(Failure::usage(text).hint("add --yes to confirm"));
     }
-    let held = layout.volumes.values().filter(|volume| volume.node == node.id && volume.state != VolumeState::Fenced);
-    for volume in held {
-        client.admin().fence_volume(volume.id).await?;
-    }
+    rebuild.start(client).await?;
     let value =
         json!({"declared_lost": node.name.as_str(), "node": node.id.0, "bytes_to_rebuild": plan.moves.shard_bytes});
     let next = format!("when the rebuild has finished, run `pacsvault node remove {} --yes`", node.name);
@@ -244,57 +212,48 @@ async fn give_up(
         .out
         .either(&value, || format!("Declared node {} lost. Rebuilding {bytes} on other nodes; {then}.", node.name));
     if args.wait {
-        wait_until_empty(context, client, target, plan, &next).await?;
+        wait_until_empty(context, client, DrainTarget::Node(node.id), plan, &next).await?;
     }
     Ok(args.wait)
 }
 
-/// Refuses to give up what lives: whoever hears it, hears a node that holds shards.
-fn check_gone(node: &Node, answers: bool) -> Result<(), Failure> {
-    let heard = node.state == NodeState::Up;
-    if !heard && !answers {
-        return Ok(());
-    }
-    let who = if answers { "it still responds" } else { "the leader received a heartbeat from it recently" };
-    let text = format!("cannot declare node {} lost: {who}", node.name);
-    let hint = format!("drain it with `pacsvault node drain {} --yes --wait`, or shut it down and retry", node.name);
-    Err(Failure::failed(ErrorCode::NodeStillRunning, text).hint(hint))
-}
-
-/// Refuses to fence what nothing else can restore: as long as it is not fenced it may return.
-fn check_rebuildable(what_if: &WhatIf, node: &Node) -> Result<(), Failure> {
-    if what_if.all_readable {
-        return Ok(());
-    }
-    let text = format!("cannot declare node {} lost: some data cannot be read or rebuilt without it", node.name);
-    let hint = "first bring back any other nodes or volumes that are down; `pacsvault cluster what-if --lose-node \
-                NODE` shows how much data is affected";
-    Err(Failure::failed(ErrorCode::WouldBeUnreadable, text).hint(hint))
-}
-
-/// Refuses to retire what holds something, and says what to do about it.
-fn check_empty(plan: &DrainPlan, node: &Node) -> Result<(), Failure> {
-    if plan.empty {
-        return Ok(());
-    }
-    let (bytes, count) = (size_text(plan.moves.shard_bytes), stripes(plan.moves.stripes));
-    let text = format!("cannot remove node {}: it still stores {bytes} in {count}", node.name);
-    let hint = match node.state {
-        NodeState::Down | NodeState::Lost => format!(
-            "wait until its shards are rebuilt on other nodes (see `pacsvault status --watch`); if the node is \
-             permanently lost, start the rebuild now with `pacsvault node remove {} --lost --yes --wait`",
-            node.name
-        ),
-        NodeState::Up | NodeState::Suspect | NodeState::Removed => {
-            format!("drain it first with `pacsvault node drain {} --yes --wait`", node.name)
+impl From<Error> for Failure {
+    fn from(error: Error) -> Self {
+        let message = error.to_string();
+        match error {
+            Error::Request(error) => error.into(),
+            Error::Unsafe { .. } => Self::failed(ErrorCode::TargetUnachievable, message)
+                .hint("add a node or a volume first; `pacsvault cluster plan` shows what each topology can tolerate"),
+            Error::NodeStillRunning { node, .. } => Self::failed(ErrorCode::NodeStillRunning, message)
+                .hint(format!("drain it with `pacsvault node drain {node} --yes --wait`, or shut it down and retry")),
+            Error::WouldBeUnreadable(_) => Self::failed(ErrorCode::WouldBeUnreadable, message).hint(
+                "first bring back any other nodes or volumes that are down; `pacsvault cluster what-if --lose-node \
+                 NODE` shows how much data is affected",
+            ),
+            Error::NodeNotEmpty { node, state, .. } => {
+                let hint = match state {
+                    NodeState::Down | NodeState::Lost => format!(
+                        "wait until its shards are rebuilt on other nodes (see `pacsvault status --watch`); if the \
+                         node is permanently lost, start the rebuild now with `pacsvault node remove {node} --lost \
+                         --yes --wait`"
+                    ),
+                    NodeState::Up | NodeState::Suspect | NodeState::Removed => {
+                        format!("drain it first with `pacsvault node drain {node} --yes --wait`")
+                    }
+                };
+                Self::failed(ErrorCode::NodeNotEmpty, message).hint(hint)
+            }
         }
-    };
-    Err(Failure::failed(ErrorCode::NodeNotEmpty, text).hint(hint))
+    }
 }
 
 #[cfg(test)]
 mod tests {
-    use pacsvault_model::{health::Sums, ids::NodeId};
+    use pacsvault_admin::drain::{check_empty, check_rebuildable, check_stopped};
+    use pacsvault_model::{
+        health::{Sums, report::WhatIf},
+        ids::NodeId,
+    };
 
     use super::*;
     use crate::resolve::cluster::tests::layout;
@@ -318,7 +277,7 @@ mod tests {
     #[test]
     fn what_is_unsafe_is_refused_with_the_arithmetic() {
         assert!(check_safe(&plan(true, false), "node east-1").is_ok());
-        let failure = check_safe(&plan(false, false), "node east-1").expect_err("unsafe");
+        let failure = check_safe(&plan(false, false), "node east-1").map_err(Failure::from).expect_err("unsafe");
         assert_eq!(failure.code, ErrorCode::TargetUnachievable);
         assert!(failure.message.contains("2 nodes are left for 3 shards"), "{}", failure.message);
     }
@@ -328,11 +287,11 @@ mod tests {
         let layout = layout();
         let up = &layout.nodes[&NodeId(3)];
         assert!(check_empty(&plan(true, true), up).is_ok());
-        let failure = check_empty(&plan(true, false), up).expect_err("holds something");
+        let failure = check_empty(&plan(true, false), up).map_err(Failure::from).expect_err("holds something");
         assert_eq!(failure.code, ErrorCode::NodeNotEmpty);
         assert!(failure.hint.expect("a hint").contains("pacsvault node drain west-1 --yes --wait"));
         let dead = Node { state: NodeState::Lost, ..up.clone() };
-        let failure = check_empty(&plan(true, false), &dead).expect_err("holds something");
+        let failure = check_empty(&plan(true, false), &dead).map_err(Failure::from).expect_err("holds something");
         assert!(failure.hint.expect("a hint").contains("rebuilt on other nodes"));
     }
 
@@ -341,9 +300,9 @@ mod tests {
         let layout = layout();
         let up = &layout.nodes[&NodeId(3)];
         let silent = Node { state: NodeState::Suspect, ..up.clone() };
-        assert!(check_gone(&silent, false).is_ok());
+        assert!(check_stopped(&silent, false).is_ok());
         for (node, answers) in [(up, false), (up, true), (&silent, true)] {
-            let failure = check_gone(node, answers).expect_err("somebody hears it");
+            let failure = check_stopped(node, answers).map_err(Failure::from).expect_err("somebody hears it");
             assert_eq!(failure.code, ErrorCode::NodeStillRunning);
             assert!(failure.hint.expect("a hint").contains("drain west-1"));
         }
@@ -354,7 +313,7 @@ mod tests {
         let layout = layout();
         let node = &layout.nodes[&NodeId(3)];
         assert!(check_rebuildable(&WhatIf { all_readable: true, ..WhatIf::default() }, node).is_ok());
-        let failure = check_rebuildable(&WhatIf::default(), node).expect_err("unreadable");
+        let failure = check_rebuildable(&WhatIf::default(), node).map_err(Failure::from).expect_err("unreadable");
         assert_eq!(failure.code, ErrorCode::WouldBeUnreadable);
     }
 

@@ -6,5 +6,4 @@ pub mod erasure;
 pub mod health;
 pub mod keyring;
 pub mod retention_status;
-pub mod retry;
 pub mod version;

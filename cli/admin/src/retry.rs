@@ -5,10 +5,10 @@ use std::time::Duration;
 use pacsvault_ports::peer::{Class, RequestError};
 use tokio::time::{Instant, sleep};
 
-/// When a leader is lost, the next one is sure to be there after so long.
+/// The time within which a new leader is expected after the loss of a leader.
 const ELECTED_WITHIN: Duration = Duration::from_secs(8);
 
-/// Pause between two tries meanwhile.
+/// The delay between attempts.
 const RETRY_EVERY: Duration = Duration::from_millis(300);
 
 /// Repeats a request that fails with a retryable error, for as long as an election may take.
