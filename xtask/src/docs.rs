@@ -36,6 +36,7 @@ pub fn run(options: &Options) -> anyhow::Result<()> {
 /// Builds the site, and fails if a page is missing from the table of contents or a link is broken.
 pub fn check() -> anyhow::Result<()> {
     check_table_of_contents()?;
+    check_source_paths()?;
     if !prerequisites::MDBOOK.provide_or_skip("the documentation site")? {
         return Ok(());
     }
@@ -79,4 +80,22 @@ fn check_table_of_contents() -> anyhow::Result<()> {
     }
     ensure!(unlisted.is_empty(), "docs/SUMMARY.md does not list these pages: {}", unlisted.join(", "));
     Ok(())
+}
+
+/// Fails if `ARCHITECTURE.md` refers to a source file or directory that does not exist.
+fn check_source_paths() -> anyhow::Result<()> {
+    let root = tools::root();
+    let page = fs::read_to_string(root.join("ARCHITECTURE.md"))?;
+    let missing: Vec<&str> = cited_paths(&page).filter(|path| !root.join(path).exists()).collect();
+    ensure!(missing.is_empty(), "ARCHITECTURE.md refers to paths that do not exist: {}", missing.join(", "));
+    Ok(())
+}
+
+/// Returns the inline code spans that are the path of a directory, a Rust file or a protobuf file.
+fn cited_paths(page: &str) -> impl Iterator<Item = &str> {
+    let code_spans = page.lines().flat_map(|line| line.split('`').skip(1).step_by(2));
+    code_spans.filter(|span| {
+        let is_source = span.ends_with('/') || span.ends_with(".rs") || span.ends_with(".proto");
+        is_source && span.contains('/') && !span.contains(' ')
+    })
 }
