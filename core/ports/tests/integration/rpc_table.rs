@@ -16,7 +16,9 @@ fn outdated(newest: u32) -> Request {
 
 #[test]
 fn declarations_match_the_table() {
-    for line in TABLE.lines().filter(|line| !line.starts_with('#')) {
+    let rows: Vec<&str> = TABLE.lines().filter(|line| !line.starts_with('#')).collect();
+    assert_eq!(rows.len(), Method::ALL.len(), "rpc_table.txt must have one row for each RPC");
+    for line in rows {
         let columns: Vec<&str> = line.split_whitespace().collect();
         let spec = Method::from_path(&format!("/pacsvault.v1.{}", columns[0])).expect("the method exists").spec();
         let roles = Role::ALL.into_iter().filter(|role| spec.roles.allows(*role));

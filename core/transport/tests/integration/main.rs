@@ -4,5 +4,6 @@ mod archive;
 mod budgets;
 mod calls;
 mod healing;
+mod schema;
 mod support;
 mod trust;
