@@ -1,6 +1,6 @@
 //! Prints results to standard output, as text or as JSON lines.
 //!
-//! Both formats are derived from one result: [`Out::either`] prints a single result, [`Listing`] prints typed rows, and
+//! Both formats are derived from one result: [`Out::print`] prints a single [`Report`], [`Listing`] prints typed rows, and
 //! [`show`] prints JSON rows, whose fields are also the columns of the table.
 //!
 //! **Invariants.** A command that has started a change completes it even if its output is not read, and the exit code
@@ -64,6 +64,12 @@ impl Out {
         self.say(value.to_string());
     }
 
+    /// Prints one result in the selected format.
+    #[allow(dead_code, reason = "the commands are converted in the next commits")]
+    pub fn print(self, report: &impl Report) {
+        if self.json { self.value(&report.json()) } else { self.say(report.text()) }
+    }
+
     /// JSON, or these words.
     pub fn either(self, value: &Value, words: impl FnOnce() -> String) {
         if self.json { self.value(value) } else { self.say(words()) }
@@ -86,6 +92,16 @@ impl Out {
         bar.set_style(ProgressStyle::with_template(style).unwrap_or_else(|_| ProgressStyle::default_bar()));
         bar
     }
+}
+
+/// The result of a command, which provides both of its output formats.
+#[allow(dead_code, reason = "the commands are converted in the next commits")]
+pub trait Report {
+    /// Returns the JSON line.
+    fn json(&self) -> Value;
+
+    /// Returns the text for a human reader, without a final newline.
+    fn text(&self) -> String;
 }
 
 /// One record of a listing, which provides both of its output formats.
