@@ -16,7 +16,7 @@ use pacsvault_ports::peer::Method;
 
 use crate::{
     assessment,
-    context::RequestContext,
+    context::{Authorized, RequestContext},
     error::{Error, denied},
     patients,
 };
@@ -24,32 +24,33 @@ use crate::{
 pub async fn check_access(
     context: &RequestContext<'_>,
     request: v1::CheckAccessRequest,
-) -> Result<v1::CheckAccessResponse, Error> {
-    if let Some(tenant) = optional_text("write_tenant", &request.write_tenant)? {
+) -> Result<Authorized<v1::CheckAccessResponse>, Error> {
+    let permit = if let Some(tenant) = optional_text("write_tenant", &request.write_tenant)? {
         let permission = Permission::STORE_OR_CORRECT;
-        context.require(permission, Some(&Extent::all(&tenant))).await?;
+        context.require(permission, Some(&Extent::all(&tenant))).await?
     } else if request.require_role {
-        context.require_within(Method::Access.permission(), GrantScope::Anywhere, None).await?;
+        context.require_within(Method::Access.permission(), GrantScope::Anywhere, None).await?
     } else {
         context.catch_up().await;
-        context.require_not_blocked(Method::Access.permission()).await?;
-    }
+        context.require_not_blocked(Method::Access.permission()).await?
+    };
     let policy = context.node.policy();
-    Ok(v1::CheckAccessResponse {
+    let response = v1::CheckAccessResponse {
         subject: context.requester.subject(),
         grants: grants_of(&policy, &context.requester),
         mfa_verified: context.requester.person.as_ref().is_some_and(|person| person.stepped_up),
         oidc: policy.message().oidc.clone(),
-    })
+    };
+    Ok(Authorized::new(permit, response))
 }
 
 pub async fn get_overview(
     context: &RequestContext<'_>,
     request: v1::GetOverviewRequest,
-) -> Result<v1::GetOverviewResponse, Error> {
+) -> Result<Authorized<v1::GetOverviewResponse>, Error> {
     let tenant: Tenant = text("tenant", &request.tenant)?;
     let (whole, own) = (Permission::READ_POLICY, Extent::all(&tenant));
-    if request.full_policy {
+    let permit = if request.full_policy {
         context.require(whole, None)
     } else {
         context.require(Method::Overview.permission(), Some(&own))
@@ -98,15 +99,15 @@ pub async fn get_overview(
             tier: Some(tiering::sums(view, Some(&tenant))?),
         })
     });
-    reply.await
+    Ok(Authorized::new(permit, reply.await?))
 }
 
 pub async fn grant_emergency_access(
     context: &RequestContext<'_>,
     request: v1::EmergencyAccessRequest,
-) -> Result<v1::EmergencyAccessResponse, Error> {
+) -> Result<Authorized<v1::EmergencyAccessResponse>, Error> {
     let (node, tenant) = (context.node, text::<Tenant>("tenant", &request.tenant)?);
-    context.require(Method::Emergency.permission(), Some(&Extent::all(&tenant))).await?;
+    let permit = context.require(Method::Emergency.permission(), Some(&Extent::all(&tenant))).await?;
     if context.origin()?.proven() != context.requester.subject() {
         return Err(denied("emergency access requires a signed-in user; run `pacsvault auth login`"));
     }
@@ -121,9 +122,8 @@ pub async fn grant_emergency_access(
     node.propose(context.origin()?, vec![Govern::Emergency(tenant.clone(), patient, reason).into()]).await?;
     tracing::warn!(subject = context.requester.subject(), %tenant, "emergency access granted");
     node.confirm().await?;
-    Ok(v1::EmergencyAccessResponse {
-        studies: context.emergency_studies(&tenant)?.iter().map(ToString::to_string).collect(),
-    })
+    let studies = context.emergency_studies(&tenant)?.iter().map(ToString::to_string).collect();
+    Ok(Authorized::new(permit, v1::EmergencyAccessResponse { studies }))
 }
 
 /// Whether it asks for a policy with key pairs.

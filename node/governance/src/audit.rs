@@ -12,14 +12,18 @@ use pacsvault_model::{
 };
 use pacsvault_ports::peer::{Class, ErrorCode, Method, RequestError};
 
-use crate::{context::RequestContext, error::Error, rules};
+use crate::{
+    context::{Authorized, RequestContext},
+    error::Error,
+    rules,
+};
 
 pub async fn read_audit_log(
     context: &RequestContext<'_>,
     request: v1::ReadAuditLogRequest,
-) -> Result<v1::ReadAuditLogResponse, Error> {
+) -> Result<Authorized<v1::ReadAuditLogResponse>, Error> {
     let extent: Option<Extent> = optional_text("scope", &request.scope)?;
-    context.require(Method::Audit.permission(), extent.as_ref()).await?;
+    let permit = context.require(Method::Audit.permission(), extent.as_ref()).await?;
     let keyring = request.include_phi.then(|| context.node.parts.keys.to_read()).transpose()?;
     context.record(context.accessed(Method::Audit.permission().action, extent.clone())).await?;
     let page = context.node.scan(move |view| {
@@ -57,5 +61,5 @@ pub async fn read_audit_log(
     if reply.next == reply.size {
         reply.checkpoint = context.node.parts.trust.sign(reply.size, root);
     }
-    Ok(reply)
+    Ok(Authorized::new(permit, reply))
 }

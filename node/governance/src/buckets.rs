@@ -9,12 +9,15 @@ use pacsvault_model::{
 };
 use pacsvault_ports::peer::{Class, ErrorCode, Method, RequestError, rejected};
 
-use crate::{context::RequestContext, error::Error};
+use crate::{
+    context::{Authorized, Permit, RequestContext},
+    error::Error,
+};
 
 pub async fn list_buckets(
     context: &RequestContext<'_>,
     request: v1::ListBucketsRequest,
-) -> Result<v1::ListBucketsResponse, Error> {
+) -> Result<Authorized<v1::ListBucketsResponse>, Error> {
     if request.linearizable {
         context.node.settled().await?;
     }
@@ -24,56 +27,60 @@ pub async fn list_buckets(
             Extent::of_bucket(tenant, bucket),
             if request.require_write_access { Permission::STORE } else { Method::ListBuckets.permission() },
         );
-        context.require(permission, Some(&extent)).await?;
+        let permit = context.require(permission, Some(&extent)).await?;
         let mut found = buckets::find(context.node.view()?.as_ref(), &extent)?;
         if found.is_none() && !request.linearizable {
             context.node.settled().await?;
             found = buckets::find(context.node.view()?.as_ref(), &extent)?;
         }
-        return Ok(v1::ListBucketsResponse { buckets: Vec::from_iter(found), ..v1::ListBucketsResponse::default() });
+        let response = v1::ListBucketsResponse { buckets: Vec::from_iter(found), ..v1::ListBucketsResponse::default() };
+        return Ok(Authorized::new(permit, response));
     }
-    context.require_within(Method::ListBuckets.permission(), GrantScope::Anywhere, None).await?;
+    let permit = context.require_for_filtered_results(Method::ListBuckets.permission()).await?;
     let Some(tenant) = tenant else {
         let all = context.node.scan(|view| Ok(listing::tenants(view)?)).await?;
         let tenants = all
             .iter()
             .filter(|it| context.may(Method::ListBuckets.permission(), GrantScope::Tenant(it)))
             .map(Tenant::to_string);
-        return Ok(v1::ListBucketsResponse { tenants: tenants.collect(), ..v1::ListBucketsResponse::default() });
+        let response = v1::ListBucketsResponse { tenants: tenants.collect(), ..v1::ListBucketsResponse::default() };
+        return Ok(Authorized::new(permit, response));
     };
     let owner = tenant.clone();
     let mut page = context.node.scan(move |view| Ok(listing::buckets(view, &owner, &request.after)?)).await?;
     let is_shown = |name: BucketName| context.may(Method::ListBuckets.permission(), GrantScope::Bucket(&tenant, &name));
     page.buckets.retain(|bucket| bucket.name.parse().is_ok_and(is_shown));
-    Ok(page)
+    Ok(Authorized::new(permit, page))
 }
 
 pub async fn list_objects(
     context: &RequestContext<'_>,
     request: v1::ListObjectsRequest,
-) -> Result<v1::ListObjectsResponse, Error> {
+) -> Result<Authorized<v1::ListObjectsResponse>, Error> {
     let extent = bucket_in(&request.scope)?;
     let permission =
         if request.prefix.starts_with(RESERVED) { Permission::LIST_UPLOADS } else { Method::ListObjects.permission() };
-    authorize_listing(context, permission, &extent).await?;
-    context.node.scan(move |view| Ok(listing::objects(view, &extent, &request)?)).await
+    let permit = authorize_listing(context, permission, &extent).await?;
+    let page = context.node.scan(move |view| Ok(listing::objects(view, &extent, &request)?)).await?;
+    Ok(Authorized::new(permit, page))
 }
 
 pub async fn list_uploads(
     context: &RequestContext<'_>,
     request: v1::ListUploadsRequest,
-) -> Result<v1::ListUploadsResponse, Error> {
+) -> Result<Authorized<v1::ListUploadsResponse>, Error> {
     let extent = bucket_in(&request.scope)?;
-    authorize_listing(context, Method::ListUploads.permission(), &extent).await?;
-    context.node.scan(move |view| Ok(listing::uploads(view, &extent, &request)?)).await
+    let permit = authorize_listing(context, Method::ListUploads.permission(), &extent).await?;
+    let page = context.node.scan(move |view| Ok(listing::uploads(view, &extent, &request)?)).await?;
+    Ok(Authorized::new(permit, page))
 }
 
 pub async fn get_access_key(
     context: &RequestContext<'_>,
     request: v1::GetAccessKeyRequest,
-) -> Result<v1::AccessKey, Error> {
+) -> Result<Authorized<v1::AccessKey>, Error> {
     certificate::check_access_key_lookup(&context.caller)?;
-    context.require_within(Method::FindKeyPair.permission(), GrantScope::Anywhere, None).await?;
+    let permit = context.require_for_filtered_results(Method::FindKeyPair.permission()).await?;
     let find = || context.node.policy().key_pair(&request.id).cloned();
     if find().is_none() {
         context.node.confirm().await?;
@@ -88,24 +95,30 @@ pub async fn get_access_key(
             "no access key with this ID exists in the tenants that this gateway serves",
         )
     };
-    Ok(find().filter(is_served).ok_or_else(none)?)
+    Ok(Authorized::new(permit, find().filter(is_served).ok_or_else(none)?))
 }
 
 pub fn encrypt_secret(
     context: &RequestContext<'_>,
+    permit: Permit,
     request: v1::EncryptSecretRequest,
-) -> Result<v1::EncryptSecretResponse, Error> {
+) -> Result<Authorized<v1::EncryptSecretResponse>, Error> {
     let sealed_secret = context.node.parts.keys.to_read()?.seal_secret(&request.id, &request.secret);
-    Ok(v1::EncryptSecretResponse { encrypted_secret: sealed_secret })
+    Ok(Authorized::new(permit, v1::EncryptSecretResponse { encrypted_secret: sealed_secret }))
 }
 
-async fn authorize_listing(context: &RequestContext<'_>, permission: Permission, extent: &Extent) -> Result<(), Error> {
+async fn authorize_listing(
+    context: &RequestContext<'_>,
+    permission: Permission,
+    extent: &Extent,
+) -> Result<Permit, Error> {
     context.node.settled().await?;
-    context.require(permission, Some(extent)).await?;
+    let permit = context.require(permission, Some(extent)).await?;
     if buckets::find(context.node.view()?.as_ref(), extent)?.is_none() {
         return Err(rejected(&Rejection::NotFound(format!("bucket {extent}"))).into());
     }
-    context.record(context.accessed(permission.action, [extent.clone()])).await
+    context.record(context.accessed(permission.action, [extent.clone()])).await?;
+    Ok(permit)
 }
 
 fn bucket_in(extent: &str) -> Result<Extent, Invalid> {

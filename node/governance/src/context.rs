@@ -2,6 +2,7 @@
 //!
 //! **Invariants.** A denial is returned only after the node has tried to obtain the latest policy. [`RequestContext::record`]
 //! succeeds only if a committed audit record covers the access, or if the cluster version has no audit log yet.
+//! Only this module can create a [`Permit`], and it does so only after a check has passed.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -34,6 +35,32 @@ const DENIAL_TIMEOUT: Duration = Duration::from_secs(1);
 /// The maximum length of a reason or a recipient.
 const REASON_BYTES_MAX: usize = 1_000;
 
+/// Evidence that a request has passed one of the `require` methods of [`RequestContext`].
+///
+/// A permit does not record the permission or the scope. The handler must still choose them correctly, and must make the
+/// check before it changes any state.
+pub struct Permit(());
+
+/// A response to a request that has passed a permission check.
+///
+/// The guard accepts only this type from a handler, so a handler that can succeed without a check does not compile.
+pub struct Authorized<T>(T);
+
+impl<T> Authorized<T> {
+    pub fn new(_permit: Permit, response: T) -> Self {
+        Self(response)
+    }
+
+    /// Wraps the response in its variant of [`Reply`].
+    pub fn into_reply(self, variant: fn(Box<T>) -> Reply) -> Authorized<Reply> {
+        Authorized(variant(Box::new(self.0)))
+    }
+
+    pub fn into_inner(self) -> T {
+        self.0
+    }
+}
+
 /// One request and the identities behind it.
 pub struct RequestContext<'a> {
     pub node: &'a LocalNode,
@@ -60,25 +87,40 @@ impl RequestContext<'_> {
     }
 
     /// Denies the request if one of its identities is blocked. `permission` names the denial in the audit log.
-    pub async fn require_not_blocked(&self, permission: Permission) -> Result<(), Error> {
+    ///
+    /// This check requires no role. Use it only if the response contains no data of any tenant, and describes only the
+    /// requester or what every client needs in order to connect.
+    pub async fn require_not_blocked(&self, permission: Permission) -> Result<Permit, Error> {
         match check_not_blocked(&self.node.policy(), &self.requester) {
-            Ok(()) => Ok(()),
+            Ok(()) => Ok(Permit(())),
             Err(_) => self.require_within(permission, GrantScope::Anywhere, None).await,
         }
     }
 
     /// Denies the request unless the requester has the permission for `about`. `None` stands for the cluster.
-    pub async fn require(&self, permission: Permission, about: Option<&Extent>) -> Result<(), Error> {
+    pub async fn require(&self, permission: Permission, about: Option<&Extent>) -> Result<Permit, Error> {
         self.require_within(permission, about.map_or(GrantScope::Cluster, GrantScope::of), about).await
     }
 
+    /// Denies the request unless the requester has the permission in at least one tenant.
+    ///
+    /// Use it only if the request has no single scope to check. The handler must then call [`Self::may`] for each item, and
+    /// omit the items that the requester is not allowed to see.
+    pub async fn require_for_filtered_results(&self, permission: Permission) -> Result<Permit, Error> {
+        self.require_within(permission, GrantScope::Anywhere, None).await
+    }
+
+    /// Denies the request unless the requester has the permission in `scope`. The audit record of a denial names `about`.
     pub async fn require_within(
         &self,
         permission: Permission,
         scope: GrantScope<'_>,
         about: Option<&Extent>,
-    ) -> Result<(), Error> {
-        if self.may(permission, scope) { Ok(()) } else { Box::pin(self.deny(permission, scope, about)).await }
+    ) -> Result<Permit, Error> {
+        if !self.may(permission, scope) {
+            Box::pin(self.deny(permission, scope, about)).await?;
+        }
+        Ok(Permit(()))
     }
 
     /// Waits briefly for the replica to catch up, because it may not have a recent grant yet.

@@ -13,7 +13,10 @@ use pacsvault_model::{
 };
 use pacsvault_ports::peer::{Method, PeerExt, ShardProof, Target, VerifyShards};
 
-use crate::{context::RequestContext, error::Error};
+use crate::{
+    context::{Authorized, RequestContext},
+    error::Error,
+};
 
 /// Records whose shards are looked for in one page, and how long their holders have.
 const PAGE_RECORDS: usize = 200;
@@ -23,9 +26,9 @@ const HOLDERS_WITHIN: Duration = Duration::from_secs(3);
 pub async fn verify_erasure(
     context: &RequestContext<'_>,
     request: v1::VerifyErasureRequest,
-) -> Result<v1::VerifyErasureResponse, Error> {
+) -> Result<Authorized<v1::VerifyErasureResponse>, Error> {
     let extent: Extent = text("scope", &request.scope)?;
-    context.require(Method::Remains.permission(), Some(&extent)).await?;
+    let permit = context.require(Method::Remains.permission(), Some(&extent)).await?;
     extent.study().ok_or_else(|| Invalid::new("scope", "must identify a study"))?;
     let keyring = context.node.parts.keys.to_read()?;
     let skip = request.page_token.first_chunk().copied().map_or(0, usize::from_be_bytes);
@@ -56,7 +59,7 @@ pub async fn verify_erasure(
     for (there, unheard) in join_all(counts).await {
         (reply.shards, reply.unreachable) = (reply.shards + there, reply.unreachable + unheard);
     }
-    Ok(reply)
+    Ok(Authorized::new(permit, reply))
 }
 
 /// How many of these shards a volume has, and of how many it says nothing. Disks of removed nodes are beyond the cluster.

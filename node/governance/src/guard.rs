@@ -23,7 +23,7 @@ use pacsvault_ports::{
 
 use crate::{
     access, audit, buckets, content,
-    context::RequestContext,
+    context::{Authorized, RequestContext},
     erasure,
     error::{Error, denied, reworded},
     governance::Governance,
@@ -126,64 +126,79 @@ async fn check_in_touch(
 }
 
 /// Checks the permission, unless the declaration leaves that to a later step, and calls the handler.
+///
+/// Every handler must return an [`Authorized`] response. A handler that is declared with [`Check::Handler`] obtains the
+/// permit from its own check. Any other handler uses the permit from the check that is made here.
 async fn dispatch(
     context: &RequestContext<'_>,
     authorization: Authorization,
     request: Request,
 ) -> Result<Reply, Error> {
     let Authorization { permission, check, .. } = authorization;
-    match check {
-        Check::AnyTenant => context.require_within(permission, GrantScope::Anywhere, None).await?,
-        Check::Cluster => context.require_within(permission, GrantScope::Cluster, None).await?,
-        Check::NotBlocked => context.require_not_blocked(permission).await?,
+    let permit = match check {
+        Check::AnyTenant => Some(context.require_within(permission, GrantScope::Anywhere, None).await?),
+        Check::Cluster => Some(context.require_within(permission, GrantScope::Cluster, None).await?),
+        Check::NotBlocked => Some(context.require_not_blocked(permission).await?),
         Check::Content => return content::read(context, permission, request).await,
         Check::PerCommand => {
             let Request::Propose(proposal) = request else { return Err(denied("the request is not a proposal")) };
             return proposals::propose(context, proposal).await;
         }
-        Check::Handler => {}
-    }
+        Check::Handler => None,
+    };
+    let guard_permit = || permit.ok_or_else(|| denied("the request has no permission check"));
     // Handlers are boxed so that shard requests do not allocate space for their state.
-    Ok(match request {
-        Request::Access(request) => Reply::Access(Box::pin(access::check_access(context, *request)).await?.into()),
-        Request::Overview(request) => Reply::Overview(Box::pin(access::get_overview(context, *request)).await?.into()),
+    let reply: Authorized<Reply> = match request {
+        Request::Access(request) => Box::pin(access::check_access(context, *request)).await?.into_reply(Reply::Access),
+        Request::Overview(request) => {
+            Box::pin(access::get_overview(context, *request)).await?.into_reply(Reply::Overview)
+        }
         Request::Emergency(request) => {
-            Reply::Emergency(Box::pin(access::grant_emergency_access(context, *request)).await?.into())
+            Box::pin(access::grant_emergency_access(context, *request)).await?.into_reply(Reply::Emergency)
         }
         Request::Explain(request) => {
-            Reply::Explain(Box::pin(retention::explain_retention(context, *request)).await?.into())
+            Box::pin(retention::explain_retention(context, *request)).await?.into_reply(Reply::Explain)
         }
         Request::Differences(request) => {
-            Reply::Differences(Box::pin(retention::list_changes(context, *request)).await?.into())
+            Box::pin(retention::list_changes(context, *request)).await?.into_reply(Reply::Differences)
         }
         Request::PlaceHold(request) => {
-            Reply::PlaceHold(Box::pin(retention::place_hold(context, *request)).await?.into())
+            Box::pin(retention::place_hold(context, *request)).await?.into_reply(Reply::PlaceHold)
         }
-        Request::Remains(request) => Reply::Remains(Box::pin(erasure::verify_erasure(context, *request)).await?.into()),
-        Request::Audit(request) => Reply::Audit(Box::pin(audit::read_audit_log(context, *request)).await?.into()),
+        Request::Remains(request) => {
+            Box::pin(erasure::verify_erasure(context, *request)).await?.into_reply(Reply::Remains)
+        }
+        Request::Audit(request) => Box::pin(audit::read_audit_log(context, *request)).await?.into_reply(Reply::Audit),
         Request::CreateShare(request) => {
-            Reply::CreateShare(Box::pin(share::create_share(context, *request)).await?.into())
+            Box::pin(share::create_share(context, *request)).await?.into_reply(Reply::CreateShare)
         }
         Request::ListShares(request) => {
-            Reply::ListShares(Box::pin(share::list_shares(context, *request)).await?.into())
+            Box::pin(share::list_shares(context, *request)).await?.into_reply(Reply::ListShares)
         }
         Request::ListBuckets(request) => {
-            Reply::ListBuckets(Box::pin(buckets::list_buckets(context, *request)).await?.into())
+            Box::pin(buckets::list_buckets(context, *request)).await?.into_reply(Reply::ListBuckets)
         }
         Request::ListObjects(request) => {
-            Reply::ListObjects(Box::pin(buckets::list_objects(context, *request)).await?.into())
+            Box::pin(buckets::list_objects(context, *request)).await?.into_reply(Reply::ListObjects)
         }
         Request::ListUploads(request) => {
-            Reply::ListUploads(Box::pin(buckets::list_uploads(context, *request)).await?.into())
+            Box::pin(buckets::list_uploads(context, *request)).await?.into_reply(Reply::ListUploads)
         }
         Request::FindKeyPair(request) => {
-            Reply::FindKeyPair(Box::pin(buckets::get_access_key(context, *request)).await?.into())
+            Box::pin(buckets::get_access_key(context, *request)).await?.into_reply(Reply::FindKeyPair)
         }
-        Request::Protection(_) => Reply::Protection(Box::pin(protection::get_protection_status(context)).await?.into()),
-        Request::SealSecret(request) => Reply::SealSecret(buckets::encrypt_secret(context, *request)?.into()),
+        Request::Protection(_) => {
+            Box::pin(protection::get_protection_status(context)).await?.into_reply(Reply::Protection)
+        }
+        Request::SealSecret(request) => {
+            buckets::encrypt_secret(context, guard_permit()?, *request)?.into_reply(Reply::SealSecret)
+        }
         Request::OpenShare(_) => return Err(denied("this operation requires the secret of a share link")),
-        // The service does not check permissions, so a request that is declared with `Check::Handler` must not reach it.
-        node_request!() if check == Check::Handler => return Err(denied("the request has no permission check")),
-        node_request!() => context.pass(request).await?,
-    })
+        // The service does not check permissions, so the permit must be obtained before the request is passed to it.
+        node_request!() => {
+            let permit = guard_permit()?;
+            Authorized::new(permit, context.pass(request).await?)
+        }
+    };
+    Ok(reply.into_inner())
 }

@@ -12,12 +12,18 @@ use pacsvault_model::{
 };
 use pacsvault_ports::peer::{Class, ErrorCode, Method, RequestError, Warning};
 
-use crate::{context::RequestContext, error::Error, local::LocalNode};
+use crate::{
+    context::{Authorized, RequestContext},
+    error::Error,
+    local::LocalNode,
+};
 
-pub async fn get_protection_status(context: &RequestContext<'_>) -> Result<v1::GetProtectionStatusResponse, Error> {
-    context.require_within(Method::Protection.permission(), GrantScope::Anywhere, None).await?;
+pub async fn get_protection_status(
+    context: &RequestContext<'_>,
+) -> Result<Authorized<v1::GetProtectionStatusResponse>, Error> {
+    let permit = context.require_within(Method::Protection.permission(), GrantScope::Anywhere, None).await?;
     context.catch_up().await;
-    status(context.node)
+    Ok(Authorized::new(permit, status(context.node)?))
 }
 
 /// Returns the status according to this node's replica.

@@ -11,7 +11,12 @@ use pacsvault_model::{
 };
 use pacsvault_ports::peer::{Class, ErrorCode, Method, RequestError, Scope, rejected};
 
-use crate::{assessment, context::RequestContext, error::Error, patients, rules};
+use crate::{
+    assessment,
+    context::{Authorized, RequestContext},
+    error::Error,
+    patients, rules,
+};
 
 /// Studies in one page.
 const PAGE_STUDIES: usize = 500;
@@ -19,11 +24,11 @@ const PAGE_STUDIES: usize = 500;
 pub async fn explain_retention(
     context: &RequestContext<'_>,
     request: v1::ExplainRetentionRequest,
-) -> Result<v1::ExplainRetentionResponse, Error> {
+) -> Result<Authorized<v1::ExplainRetentionResponse>, Error> {
     let (node, extent) = (context.node, text::<Extent>("scope", &request.scope)?);
     let permission =
         if request.patient.is_empty() { Method::Explain.permission() } else { Permission::EXPLAIN_PATIENT };
-    context.require(permission, Some(&extent)).await?;
+    let permit = context.require(permission, Some(&extent)).await?;
     let keyring = node.parts.keys.to_read();
     let is_whole =
         keyring.is_ok() && request.page_token.is_empty() && assessment::catch_up(node, &extent.tenant).await?;
@@ -64,30 +69,30 @@ pub async fn explain_retention(
         }
         Ok(v1::ExplainRetentionResponse { statuses: standings, next_page_token: next })
     });
-    reply.await
+    Ok(Authorized::new(permit, reply.await?))
 }
 
 pub async fn list_changes(
     context: &RequestContext<'_>,
     request: v1::ListChangesRequest,
-) -> Result<v1::ListChangesResponse, Error> {
+) -> Result<Authorized<v1::ListChangesResponse>, Error> {
     let (extent, time) = (text::<Extent>("scope", &request.scope)?, WallMillis(request.as_of_millis));
-    context.require(Method::Differences.permission(), Some(&extent)).await?;
+    let permit = context.require(Method::Differences.permission(), Some(&extent)).await?;
     context.record(context.accessed("explain", [extent.clone()])).await?;
     context.node.settled().await?;
     let reply = context.node.scan(move |view| match history::unknown(view, time)? {
         Some(why) => Err(rejected(&why).into()),
         None => Ok(history::differences(view, &extent, &request.page_token, time)?),
     });
-    reply.await
+    Ok(Authorized::new(permit, reply.await?))
 }
 
 pub async fn place_hold(
     context: &RequestContext<'_>,
     request: v1::PlaceHoldRequest,
-) -> Result<v1::PlaceHoldResponse, Error> {
+) -> Result<Authorized<v1::PlaceHoldResponse>, Error> {
     let extent: Extent = text("scope", &request.scope)?;
-    context.require(Method::PlaceHold.permission(), Some(&extent)).await?;
+    let permit = context.require(Method::PlaceHold.permission(), Some(&extent)).await?;
     check_label("name", &request.name)?;
     let reason = if request.reason.is_empty() {
         Bytes::new()
@@ -95,7 +100,7 @@ pub async fn place_hold(
         context.encrypt_text("reason", &extent.tenant, &request.reason)?
     };
     context.node.propose(context.origin()?, vec![Govern::Hold(extent, request.name, reason).into()]).await?;
-    Ok(v1::PlaceHoldResponse {})
+    Ok(Authorized::new(permit, v1::PlaceHoldResponse {}))
 }
 
 /// A page of a tenant's studies, or of what has something in the trash; and the next token.

@@ -37,7 +37,7 @@ use pacsvault_ports::{
 
 use crate::{
     content::collection_of,
-    context::RequestContext,
+    context::{Authorized, RequestContext},
     error::{Error, denied},
     local::LocalNode,
     rules,
@@ -115,13 +115,13 @@ fn find_share(node: &LocalNode, digest: Digest) -> Result<Option<Record>, Error>
 pub async fn create_share(
     context: &RequestContext<'_>,
     request: v1::CreateShareRequest,
-) -> Result<v1::ShareSummary, Error> {
+) -> Result<Authorized<v1::ShareSummary>, Error> {
     let v1::CreateShareRequest { scope: extent, digest, recipient, series, download, duration_ms: lasts_ms } = request;
     let purpose = context.actor.as_ref().map(|actor| actor.purpose.clone()).unwrap_or_default();
     let request =
         v1::Share { scope: extent, digest, series, download, purpose, duration_ms: lasts_ms, ..v1::Share::default() };
     let (node, mut share) = (context.node, Share::try_from(request)?);
-    context.require(Method::CreateShare.permission(), Some(&share.study)).await?;
+    let permit = context.require(Method::CreateShare.permission(), Some(&share.study)).await?;
     share.recipient = context.encrypt_text("recipient", &share.study.tenant, &recipient)?;
     share.patient = patient_to_share(context, &share).await?;
     let digest = share.digest;
@@ -129,7 +129,8 @@ pub async fn create_share(
     node.confirm().await?;
     let record = find_share(node, digest)?
         .ok_or_else(|| denied("the study was erased while the share link was being created"))?;
-    Ok(v1::ShareSummary { recipient, ..summary(&record, State::of(&record, node.now()?)) })
+    let response = v1::ShareSummary { recipient, ..summary(&record, State::of(&record, node.now()?)) };
+    Ok(Authorized::new(permit, response))
 }
 
 /// The one patient of a study that has all the series of `share`.
@@ -164,10 +165,10 @@ async fn patient_to_share(context: &RequestContext<'_>, share: &Share) -> Result
 pub async fn list_shares(
     context: &RequestContext<'_>,
     request: v1::ListSharesRequest,
-) -> Result<v1::ListSharesResponse, Error> {
+) -> Result<Authorized<v1::ListSharesResponse>, Error> {
     let extent: Extent = text("scope", &request.scope)?;
     let permission = Method::ListShares.permission();
-    context.require(permission, Some(&extent)).await?;
+    let permit = context.require(permission, Some(&extent)).await?;
     let (keyring, now) = (context.node.parts.keys.to_read()?, context.node.now()?);
     context.record(context.accessed(permission.action, [extent.clone()])).await?;
     let reply = context.node.scan(move |view| {
@@ -179,7 +180,7 @@ pub async fn list_shares(
         let shares = records.iter().map(told).collect::<Result<_, Error>>()?;
         Ok(v1::ListSharesResponse { shares, next_page_token: next.into() })
     });
-    reply.await
+    Ok(Authorized::new(permit, reply.await?))
 }
 
 /// Answers a request that shows the secret with this digest.
