@@ -10,7 +10,7 @@ use bytes::Bytes;
 use pacsvault_coordinator::{Coordinator, PutHeader};
 use pacsvault_dicom::{
     correction::{mean, meant},
-    patient_label,
+    patient_label, tags,
 };
 use pacsvault_model::{
     catalog::{CommittedVersion, command::Attribute},
@@ -26,13 +26,9 @@ use crate::{
     write::PutOutput,
 };
 
-/// The DICOM attribute Reason for the Attribute Modification.
-const REASON: u32 = 0x0400_0565;
-const PATIENT_ID: u32 = 0x0010_0020;
-const ISSUER: u32 = 0x0010_0021;
-const STUDY: u32 = 0x0020_000d;
 /// The tags of the attributes that identify a patient and are copied by a merge: name, ID, issuer, birth date and sex.
-pub const IDENTITY: [u32; 5] = [0x0010_0010, PATIENT_ID, ISSUER, 0x0010_0030, 0x0010_0040];
+pub const IDENTITY: [u32; 5] =
+    [tags::PATIENT_NAME, tags::PATIENT_ID, tags::ISSUER_OF_PATIENT_ID, tags::PATIENT_BIRTH_DATE, tags::PATIENT_SEX];
 
 /// The result of [`Corrections::merge`].
 #[derive(Debug, Default)]
@@ -46,12 +42,17 @@ pub struct MergeOutcome {
 
 /// Returns the reason that was given for a correction.
 pub fn reason(correction: &CommittedVersion) -> &str {
-    value(correction.attributes(), REASON)
+    value(correction.attributes(), tags::REASON_FOR_THE_ATTRIBUTE_MODIFICATION)
 }
 
 /// Returns the attributes of a correction, without its reason.
 pub fn corrected_attributes(correction: &CommittedVersion) -> Vec<Attribute> {
-    correction.attributes().iter().filter(|attribute| attribute.tag != REASON).cloned().collect()
+    correction
+        .attributes()
+        .iter()
+        .filter(|attribute| attribute.tag != tags::REASON_FOR_THE_ATTRIBUTE_MODIFICATION)
+        .cloned()
+        .collect()
 }
 
 /// Parses the content of a document written by [`Corrections::correct`]. Returns its attributes followed by the reason, or
@@ -64,7 +65,8 @@ pub fn parse_correction(content: &[u8]) -> Option<Vec<Attribute>> {
     };
     let (_, rest) = str::from_utf8(content).ok()?.strip_prefix("correction ")?.split_once(": ")?;
     let mut lines = rest.strip_suffix('\n')?.split('\n');
-    let mut attributes = vec![Attribute { tag: REASON, value: lines.next()?.to_owned() }];
+    let mut attributes =
+        vec![Attribute { tag: tags::REASON_FOR_THE_ATTRIBUTE_MODIFICATION, value: lines.next()?.to_owned() }];
     for line in lines {
         match attribute(line) {
             Some(next) => attributes.push(next),
@@ -134,7 +136,7 @@ impl Corrections {
     ) -> Result<PutOutput, RequestError> {
         let tenant = &self.tenant;
         let last = self.history(study).await?.last().map_or(0, |last| last.version.0);
-        attributes.retain(|attribute| attribute.tag != REASON);
+        attributes.retain(|attribute| attribute.tag != tags::REASON_FOR_THE_ATTRIBUTE_MODIFICATION);
         if attributes.iter().all(|attribute| attribute.tag == MEANT_PATIENTS) {
             attributes.clear();
         } else if meant(&attributes).is_none() {
@@ -146,7 +148,7 @@ impl Corrections {
             // A text takes all that is written to it.
             let _ = writeln!(text, "({:04x},{:04x}) {value}", tag >> 16, tag & 0xffff);
         }
-        attributes.push(Attribute { tag: REASON, value: why.to_owned() });
+        attributes.push(Attribute { tag: tags::REASON_FOR_THE_ATTRIBUTE_MODIFICATION, value: why.to_owned() });
         let mut header = PutHeader::new(correction_of(tenant, study), CORRECTION);
         header.attributes = attributes;
         self.writer.put(header, &Source::from(Bytes::from(text)), &|_| {}).await
@@ -220,8 +222,8 @@ impl Corrections {
 
     /// Returns the patient IDs under which a search finds the study.
     async fn patients_in(&self, study: &Uid) -> Result<BTreeSet<String>, RequestError> {
-        let rows = self.studies(Attribute { tag: STUDY, value: study.to_string() }).await?;
-        Ok(rows.iter().map(|row| value(row, PATIENT_ID).to_owned()).collect())
+        let rows = self.studies(Attribute { tag: tags::STUDY_INSTANCE_UID, value: study.to_string() }).await?;
+        Ok(rows.iter().map(|row| value(row, tags::PATIENT_ID).to_owned()).collect())
     }
 
     /// Returns the UIDs of the studies whose corrected attributes match all `keys`.
@@ -230,7 +232,7 @@ impl Corrections {
     /// Returns `PV-INVALID-ARGUMENT` if a Patient ID key is empty, can match several IDs, or is used by more than one
     /// issuer.
     pub async fn find_studies(&self, keys: Vec<Attribute>) -> Result<BTreeSet<Uid>, RequestError> {
-        let patient = keys.iter().find(|key| key.tag == PATIENT_ID).map(|key| key.value.clone());
+        let patient = keys.iter().find(|key| key.tag == tags::PATIENT_ID).map(|key| key.value.clone());
         patient.as_deref().map_or(Ok(()), check_id)?;
         let (mut studies, mut of_patient) = (BTreeSet::new(), Vec::new());
         self.each_page(keys, |rows| {
@@ -248,7 +250,7 @@ impl Corrections {
     /// Returns `PV-INVALID-ARGUMENT` if `id` is empty or contains a wildcard or a backslash.
     pub async fn patient_studies(&self, id: &str) -> Result<Vec<Vec<Attribute>>, RequestError> {
         check_id(id)?;
-        self.studies(Attribute { tag: PATIENT_ID, value: id.to_owned() }).await
+        self.studies(Attribute { tag: tags::PATIENT_ID, value: id.to_owned() }).await
     }
 
     /// Returns all studies that match one key.
@@ -297,13 +299,13 @@ struct MergeMarker<'a> {
 }
 
 impl MergeMarker<'_> {
-    /// Returns the value of the [`REASON`] attribute that identifies this merge.
+    /// Returns the value of the [`tags::REASON_FOR_THE_ATTRIBUTE_MODIFICATION`] attribute that identifies this merge.
     fn encode(&self) -> String {
         format!("patient {} merged into {}", self.from, self.into)
     }
 
     fn is_on(&self, correction: &[Attribute]) -> bool {
-        value(correction, REASON) == self.encode()
+        value(correction, tags::REASON_FOR_THE_ATTRIBUTE_MODIFICATION) == self.encode()
     }
 }
 
@@ -312,7 +314,7 @@ fn value(row: &[Attribute], tag: u32) -> &str {
 }
 
 fn uids(studies: &[Vec<Attribute>]) -> BTreeSet<Uid> {
-    studies.iter().filter_map(|row| value(row, STUDY).parse().ok()).collect()
+    studies.iter().filter_map(|row| value(row, tags::STUDY_INSTANCE_UID).parse().ok()).collect()
 }
 
 /// Rejects a value that could match more than one patient ID.
@@ -329,7 +331,7 @@ fn check_id(id: &str) -> Result<(), RequestError> {
 
 /// Rejects a patient ID that is used by more than one issuer.
 fn check_one_patient(studies: &[Vec<Attribute>]) -> Result<(), RequestError> {
-    let issuers: BTreeSet<&str> = studies.iter().map(|row| value(row, ISSUER)).collect();
+    let issuers: BTreeSet<&str> = studies.iter().map(|row| value(row, tags::ISSUER_OF_PATIENT_ID)).collect();
     if issuers.len() < 2 {
         return Ok(());
     }
@@ -353,7 +355,10 @@ mod tests {
 
     #[test]
     fn stored_merge_marker_is_recognized() {
-        let stored = [Attribute { tag: REASON, value: "patient TEMP merged into 4711".to_owned() }];
+        let stored = [Attribute {
+            tag: tags::REASON_FOR_THE_ATTRIBUTE_MODIFICATION,
+            value: "patient TEMP merged into 4711".to_owned(),
+        }];
         assert!(MergeMarker { from: "TEMP", into: "4711" }.is_on(&stored));
         assert!(!MergeMarker { from: "4711", into: "TEMP" }.is_on(&stored));
     }

@@ -20,6 +20,7 @@ use pacsvault_coordinator::{
     GetQuery,
     repeat::{backoff, worth_repeating},
 };
+use pacsvault_dicom::tags;
 use pacsvault_model::{
     catalog::{CommittedVersion, command::Attribute, reports::Kind},
     documents::{CORRECTION, correction_of, is_disposable},
@@ -40,8 +41,6 @@ use pacsvault_view::{
 
 use crate::{FILES_MAX, Flaw, Item, Label, Medium, Writer, register, verify};
 
-const PATIENT_ID: u32 = 0x0010_0020;
-const STUDY_DATE: u32 = 0x0008_0020;
 /// Objects up to this size are read ahead, so many at once: 32 MiB.
 const AHEAD_BYTES_MAX: u64 = 4 << 20;
 const AT_ONCE: usize = 8;
@@ -257,7 +256,8 @@ impl<O: Observer> Run<'_, O> {
     }
 
     async fn chosen(&self) -> Result<BTreeSet<Uid>, Error> {
-        let keys = [(PATIENT_ID, &self.options.patient), (STUDY_DATE, &self.options.study_date)].into_iter();
+        let keys =
+            [(tags::PATIENT_ID, &self.options.patient), (tags::STUDY_DATE, &self.options.study_date)].into_iter();
         let keys = Vec::from_iter(keys.filter_map(|(tag, value)| Some(Attribute { tag, value: value.clone()? })));
         if keys.is_empty() {
             return Ok(self.options.studies.iter().cloned().collect());
@@ -322,8 +322,8 @@ impl<O: Observer> Run<'_, O> {
     /// Why a study must not go out.
     fn objection(&self, items: &[Item]) -> Option<SkipReason> {
         let is_anothers = |item: &Item| {
-            let right = item.corrected().into_iter().find(|right| right.tag == PATIENT_ID);
-            let id = right.map_or_else(|| item.said(PATIENT_ID).to_owned(), |right| right.value);
+            let right = item.corrected().into_iter().find(|right| right.tag == tags::PATIENT_ID);
+            let id = right.map_or_else(|| item.said(tags::PATIENT_ID).to_owned(), |right| right.value);
             item.key.is_instance() && self.options.patient.as_ref().is_some_and(|patient| patient.trim() != id)
         };
         if items.is_empty() && !self.options.all {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use pacsvault_cli_args::{self as args, Rows};
 use pacsvault_client::Client;
-use pacsvault_dicom::{Vr, keyword, searched, searched_by_name};
+use pacsvault_dicom::{Vr, keyword, searched, searched_by_name, tags};
 use pacsvault_model::{catalog::command::Attribute, limits::LIST_ROWS_MAX};
 use pacsvault_ports::peer::{Find, FindLevel, Freshness};
 use serde_json::{Map, Value, json};
@@ -15,46 +15,43 @@ use crate::{
     output::{Listing, Row, counted, remark},
 };
 
-const PATIENT_NAME: u32 = 0x0010_0010;
-const STUDY: u32 = 0x0020_000d;
-
 /// Columns of a table, by what a row is.
 fn columns(rows: Rows) -> &'static [(&'static str, u32)] {
     match rows {
         Rows::Patients => &[
-            ("PATIENT", PATIENT_NAME),
-            ("PATIENT ID", 0x0010_0020),
-            ("BIRTH DATE", 0x0010_0030),
-            ("STUDIES", 0x0020_1200),
-            ("INSTANCES", 0x0020_1204),
+            ("PATIENT", tags::PATIENT_NAME),
+            ("PATIENT ID", tags::PATIENT_ID),
+            ("BIRTH DATE", tags::PATIENT_BIRTH_DATE),
+            ("STUDIES", tags::NUMBER_OF_PATIENT_RELATED_STUDIES),
+            ("INSTANCES", tags::NUMBER_OF_PATIENT_RELATED_INSTANCES),
         ],
         Rows::Studies => &[
-            ("DATE", 0x0008_0020),
-            ("PATIENT", PATIENT_NAME),
-            ("PATIENT ID", 0x0010_0020),
-            ("MODALITY", 0x0008_0061),
-            ("DESCRIPTION", 0x0008_1030),
-            ("INSTANCES", 0x0020_1208),
-            ("STUDY UID", STUDY),
+            ("DATE", tags::STUDY_DATE),
+            ("PATIENT", tags::PATIENT_NAME),
+            ("PATIENT ID", tags::PATIENT_ID),
+            ("MODALITY", tags::MODALITIES_IN_STUDY),
+            ("DESCRIPTION", tags::STUDY_DESCRIPTION),
+            ("INSTANCES", tags::NUMBER_OF_STUDY_RELATED_INSTANCES),
+            ("STUDY UID", tags::STUDY_INSTANCE_UID),
         ],
         Rows::Series => &[
-            ("DATE", 0x0008_0020),
-            ("PATIENT", PATIENT_NAME),
-            ("MODALITY", 0x0008_0060),
-            ("NUMBER", 0x0020_0011),
-            ("DESCRIPTION", 0x0008_103e),
-            ("INSTANCES", 0x0020_1209),
-            ("STUDY UID", STUDY),
-            ("SERIES UID", 0x0020_000e),
+            ("DATE", tags::STUDY_DATE),
+            ("PATIENT", tags::PATIENT_NAME),
+            ("MODALITY", tags::MODALITY),
+            ("NUMBER", tags::SERIES_NUMBER),
+            ("DESCRIPTION", tags::SERIES_DESCRIPTION),
+            ("INSTANCES", tags::NUMBER_OF_SERIES_RELATED_INSTANCES),
+            ("STUDY UID", tags::STUDY_INSTANCE_UID),
+            ("SERIES UID", tags::SERIES_INSTANCE_UID),
         ],
         Rows::Images => &[
-            ("DATE", 0x0008_0020),
-            ("PATIENT", PATIENT_NAME),
-            ("MODALITY", 0x0008_0060),
-            ("NUMBER", 0x0020_0013),
-            ("STUDY UID", STUDY),
-            ("SERIES UID", 0x0020_000e),
-            ("SOP INSTANCE UID", 0x0008_0018),
+            ("DATE", tags::STUDY_DATE),
+            ("PATIENT", tags::PATIENT_NAME),
+            ("MODALITY", tags::MODALITY),
+            ("NUMBER", tags::INSTANCE_NUMBER),
+            ("STUDY UID", tags::STUDY_INSTANCE_UID),
+            ("SERIES UID", tags::SERIES_INSTANCE_UID),
+            ("SOP INSTANCE UID", tags::SOP_INSTANCE_UID),
         ],
     }
 }
@@ -83,7 +80,7 @@ fn wanted(terms: &[String]) -> Result<(Vec<Attribute>, bool), Failure> {
                  other",
             ));
         }
-        wanted.push(Attribute { tag: PATIENT_NAME, value: words.join(" ") });
+        wanted.push(Attribute { tag: tags::PATIENT_NAME, value: words.join(" ") });
     }
     Ok((wanted, by_words))
 }
@@ -213,10 +210,10 @@ mod tests {
         let keys: Vec<(u32, &str)> = keys.iter().map(|key| (key.tag, key.value.as_str())).collect();
         assert_eq!(
             (keys, by_words),
-            (vec![(0x0010_0020, "a=b"), (0x0008_0060, "CT"), (PATIENT_NAME, "joh smi")], true)
+            (vec![(tags::PATIENT_ID, "a=b"), (tags::MODALITY, "CT"), (tags::PATIENT_NAME, "joh smi")], true)
         );
         assert!(terms(&["Colour=red"]).is_err() && terms(&["smith", "PatientName=Smith"]).is_err());
-        assert_eq!(shown(PATIENT_NAME, "Yamada^Tarou^^=山田^太郎"), "Yamada, Tarou");
-        assert_eq!(shown(0x0008_0020, "20240301"), "2024-03-01");
+        assert_eq!(shown(tags::PATIENT_NAME, "Yamada^Tarou^^=山田^太郎"), "Yamada, Tarou");
+        assert_eq!(shown(tags::STUDY_DATE, "20240301"), "2024-03-01");
     }
 }

@@ -5,6 +5,7 @@ use pacsvault_client::{
     Client,
     listing::{list_all, older_contents},
 };
+use pacsvault_dicom::tags;
 use pacsvault_model::catalog::CommittedVersion;
 use pacsvault_ports::peer::Scope;
 use pacsvault_view::{
@@ -134,12 +135,12 @@ async fn ls_objects(
 
 /// `others` older versions have other content.
 fn instance_row(sealed: &CommittedVersion, others: usize) -> Vec<String> {
-    let kind = match (sealed.commit.key.is_instance(), attribute(sealed, 0x0008_0060)) {
+    let kind = match (sealed.commit.key.is_instance(), attribute(sealed, tags::MODALITY)) {
         (false, _) if is_marker(sealed) => MARKER.to_owned(),
         (false, _) if is_part(sealed) => "multipart upload part".to_owned(),
         (false, _) => sealed.commit.media_type.clone(),
         (true, "") => "DICOM".to_owned(),
-        (true, modality) => format!("{modality} #{}", attribute(sealed, 0x0020_0013)),
+        (true, modality) => format!("{modality} #{}", attribute(sealed, tags::INSTANCE_NUMBER)),
     };
     vec![
         sealed.key().to_string(),

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use pacsvault_cli_args::share::{Create, Share};
 use pacsvault_client::Client;
+use pacsvault_dicom::tags;
 use pacsvault_model::{
     catalog::{
         command::{Attribute, Govern},
@@ -24,7 +25,6 @@ use crate::{
 
 /// How a link ends whose page is to ask for the rest of its secret.
 const ASKS_CODE: &str = "-code";
-const SOP_CLASS: u32 = 0x0008_0016;
 /// How the classes of structured reports and of encapsulated documents begin (`SPEC: PS3.4 §B.5`).
 const REPORTS: [&str; 2] = ["1.2.840.10008.5.1.4.1.1.88.", "1.2.840.10008.5.1.4.1.1.104."];
 
@@ -77,7 +77,8 @@ async fn shares(client: &Client, study: Option<Uid>) -> Result<Vec<v1::ShareSumm
 
 /// The series with reports among what is to be shared.
 async fn reports(client: &Client, args: &Create) -> Result<BTreeSet<String>, Failure> {
-    let is_report = |it: &Attribute| it.tag == SOP_CLASS && REPORTS.iter().any(|class| it.value.starts_with(class));
+    let is_report =
+        |it: &Attribute| it.tag == tags::SOP_CLASS_UID && REPORTS.iter().any(|class| it.value.starts_with(class));
     let all = client.list_instances(&client.config().tenant, Scope::Study(args.study.clone())).await?;
     let series = all.iter().filter(|it| it.attributes().iter().any(is_report)).filter_map(|it| it.commit.key.series());
     Ok(series.filter(|uid| args.series.is_empty() || args.series.contains(uid)).map(ToString::to_string).collect())

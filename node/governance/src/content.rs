@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 
 use pacsvault_authz::{GrantScope, Permission};
+use pacsvault_dicom::tags;
 use pacsvault_model::{
     catalog::command::Attribute,
     ids::{Collection, Extent, Uid},
@@ -17,8 +18,6 @@ use crate::{
     error::{Error, denied},
     patients,
 };
-
-const STUDY: u32 = 0x0020_000d;
 
 /// Authorizes a lookup, listing or search, passes it to the service, and records the result in the audit log.
 pub async fn read(context: &RequestContext<'_>, permission: Permission, mut request: Request) -> Result<Reply, Error> {
@@ -99,20 +98,20 @@ pub fn collection_of(scope: &Scope) -> Option<Collection> {
 }
 
 fn study_in(row: &[Attribute]) -> Option<Uid> {
-    row.iter().find(|attribute| attribute.tag == STUDY)?.value.parse().ok()
+    row.iter().find(|attribute| attribute.tag == tags::STUDY_INSTANCE_UID)?.value.parse().ok()
 }
 
 /// Keeps a search within these studies; false when nothing is left of it.
 fn narrow(find: &mut Find, studies: &BTreeSet<Uid>) -> bool {
     let named = |study: &&str| {
-        let mut keys = find.filters.iter().filter(|key| key.tag == STUDY && !key.value.is_empty());
+        let mut keys = find.filters.iter().filter(|key| key.tag == tags::STUDY_INSTANCE_UID && !key.value.is_empty());
         keys.all(|key| key.value.split('\\').any(|uid| uid == *study))
     };
     let left: Vec<&str> = studies.iter().map(Uid::as_str).filter(named).collect();
     if left.is_empty() || find.level == FindLevel::Patient {
         return false;
     }
-    find.filters.retain(|key| key.tag != STUDY);
-    find.filters.push(Attribute { tag: STUDY, value: left.join("\\") });
+    find.filters.retain(|key| key.tag != tags::STUDY_INSTANCE_UID);
+    find.filters.push(Attribute { tag: tags::STUDY_INSTANCE_UID, value: left.join("\\") });
     true
 }

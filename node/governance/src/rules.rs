@@ -12,7 +12,7 @@ use pacsvault_dicom::{
     INDEXED, Level, Patient, Vr,
     correction::{correct, meant},
     matching::{Wanted, digits},
-    patient_label,
+    patient_label, tags,
 };
 use pacsvault_keys::Keyring;
 use pacsvault_model::{
@@ -24,12 +24,8 @@ use pacsvault_model::{
 
 use crate::error::Error;
 
-const STUDY_DATE: u32 = 0x0008_0020;
-const SOP_CLASS: u32 = 0x0008_0016;
-const PATIENT_ID: u32 = 0x0010_0020;
-const BIRTH_DATE: u32 = 0x0010_0030;
 /// Name, ID and accession number.
-const IDENTIFYING: [u32; 3] = [0x0010_0010, PATIENT_ID, 0x0008_0050];
+const IDENTIFYING: [u32; 3] = [tags::PATIENT_NAME, tags::PATIENT_ID, tags::ACCESSION_NUMBER];
 const DAY_MILLIS: u64 = 86_400_000;
 
 /// What the instances of one series say of it, its study and its patient, as corrected.
@@ -41,8 +37,9 @@ fn value(facts: &[Attribute], tag: u32) -> &str {
 
 fn conditions(rule: &v1::RetentionRule) -> Parsed<Vec<(u32, Wanted)>> {
     let one = |term: &String| {
-        let mut known =
-            INDEXED.iter().filter(|it| matches!(it.level, Level::Study | Level::Series) || it.tag == SOP_CLASS);
+        let mut known = INDEXED
+            .iter()
+            .filter(|it| matches!(it.level, Level::Study | Level::Series) || it.tag == tags::SOP_CLASS_UID);
         let found = term
             .split_once('=')
             .and_then(|(name, value)| Some((known.find(|it| it.keyword.eq_ignore_ascii_case(name))?, value)));
@@ -97,8 +94,9 @@ pub fn dates(
     // A clock that was never set shows 1970. East of UTC it is tomorrow already.
     let believable = |day: &NaiveDate| (365 * DAY_MILLIS..=now.0.saturating_add(DAY_MILLIS)).contains(&millis(*day));
     let first_seen = seen.0.try_into().ok().and_then(DateTime::from_timestamp_millis).unwrap_or_default().date_naive();
-    let dated = series.iter().filter_map(|facts| day(facts, STUDY_DATE)).filter(believable).max().unwrap_or(first_seen);
-    let born = series.iter().filter_map(|facts| day(facts, BIRTH_DATE)).max().unwrap_or(dated).min(dated);
+    let dated =
+        series.iter().filter_map(|facts| day(facts, tags::STUDY_DATE)).filter(believable).max().unwrap_or(first_seen);
+    let born = series.iter().filter_map(|facts| day(facts, tags::PATIENT_BIRTH_DATE)).max().unwrap_or(dated).min(dated);
     let after = |day: NaiveDate, years: Option<u32>| {
         Some(millis(day.checked_add_months(Months::new(years?.checked_mul(12)?))?) + DAY_MILLIS)
     };
@@ -145,7 +143,7 @@ fn facts(view: &dyn View, keyring: &Keyring, extent: &Extent) -> Result<[Vec<Fac
 }
 
 fn has_id(facts: &&Facts) -> bool {
-    !value(facts, PATIENT_ID).is_empty()
+    !value(facts, tags::PATIENT_ID).is_empty()
 }
 
 /// Whom a study shows, as `ID` or `ID@ISSUER`.
@@ -216,7 +214,7 @@ mod tests {
             ("MG", "29990101", "19500101", Some("2028-11-15")),
             ("CT", "20200101", "19500101", None),
         ] {
-            let facts = [(0x0008_0060, modality), (STUDY_DATE, dated), (BIRTH_DATE, born)];
+            let facts = [(tags::MODALITY, modality), (tags::STUDY_DATE, dated), (tags::PATIENT_BIRTH_DATE, born)];
             let facts = facts.map(|(tag, value)| Attribute { tag, value: value.to_owned() }).to_vec();
             let found = dates(std::slice::from_ref(&rule), &[facts], now, now).expect("a sound rule").dates;
             let day = found.first().map(|date| Date(WallMillis(date.until_millis)).to_string()[..10].to_owned());

@@ -10,6 +10,8 @@
 //! What is unknown is an empty text. Dates and times have digits alone, and a time perhaps a fraction. Texts are in `word`, too, so that a
 //! search for a part of one reads little else.
 
+use pacsvault_dicom::tags;
+
 /// A column and the attribute in it.
 pub struct Column {
     /// Its tag.
@@ -22,88 +24,59 @@ const fn column(tag: u32, name: &'static str) -> Column {
     Column { tag, name }
 }
 
-/// Study Instance UID.
-pub const STUDY_UID: u32 = 0x0020_000d;
-/// Series Instance UID.
-pub const SERIES_UID: u32 = 0x0020_000e;
-/// SOP Instance UID.
-pub const INSTANCE_UID: u32 = 0x0008_0018;
-/// SOP Class UID. A series has those of its instances.
-pub const CLASS: u32 = 0x0008_0016;
-/// Date of the study.
-pub const STUDY_DATE: u32 = 0x0008_0020;
-/// Time of the study.
-pub const STUDY_TIME: u32 = 0x0008_0030;
-/// Number of the order.
-pub const ACCESSION: u32 = 0x0008_0050;
-/// Description of the study.
-pub const DESCRIPTION: u32 = 0x0008_1030;
-/// Number of the study, as its department counts.
-pub const STUDY_ID: u32 = 0x0020_0010;
-/// Name of the patient.
-pub const PATIENT_NAME: u32 = 0x0010_0010;
-/// ID of the patient.
-pub const PATIENT_ID: u32 = 0x0010_0020;
-/// Who gave that ID.
-pub const ISSUER: u32 = 0x0010_0021;
-/// Referring physician.
-pub const DOCTOR: u32 = 0x0008_0090;
-/// What made a series.
-pub const MODALITY: u32 = 0x0008_0060;
-/// Number of a series.
-pub const SERIES_NUMBER: u32 = 0x0020_0011;
-/// Counted: what made the series of a study.
-pub const MODALITIES: u32 = 0x0008_0061;
-/// Counted: classes of the instances of a study.
-pub const CLASSES: u32 = 0x0008_0062;
-/// Counted: series of a study.
-pub const STUDY_SERIES: u32 = 0x0020_1206;
-/// Counted: instances of a study.
-pub const STUDY_INSTANCES: u32 = 0x0020_1208;
-/// Counted: instances of a series.
-pub const SERIES_INSTANCES: u32 = 0x0020_1209;
 /// Counted: studies, series and instances of a patient.
-pub const OF_PATIENT: [u32; 3] = [0x0020_1200, 0x0020_1202, 0x0020_1204];
+pub const OF_PATIENT: [u32; 3] = [
+    tags::NUMBER_OF_PATIENT_RELATED_STUDIES,
+    tags::NUMBER_OF_PATIENT_RELATED_SERIES,
+    tags::NUMBER_OF_PATIENT_RELATED_INSTANCES,
+];
 
 /// Those of table `study`.
 pub const STUDY: [Column; 17] = [
-    column(STUDY_DATE, "date"),
-    column(STUDY_TIME, "time"),
-    column(ACCESSION, "accession"),
-    column(MODALITIES, "modalities"),
-    column(CLASSES, "classes"),
-    column(DOCTOR, "referring"),
-    column(DESCRIPTION, "description"),
-    column(PATIENT_NAME, "name"),
-    column(PATIENT_ID, "patient"),
-    column(ISSUER, "issuer"),
-    column(0x0010_0030, "birth"),
-    column(0x0010_0040, "sex"),
-    column(0x0010_1010, "age"),
-    column(STUDY_UID, "uid"),
-    column(STUDY_ID, "number"),
-    column(STUDY_SERIES, "series"),
-    column(STUDY_INSTANCES, "instances"),
+    column(tags::STUDY_DATE, "date"),
+    column(tags::STUDY_TIME, "time"),
+    column(tags::ACCESSION_NUMBER, "accession"),
+    column(tags::MODALITIES_IN_STUDY, "modalities"),
+    column(tags::SOP_CLASSES_IN_STUDY, "classes"),
+    column(tags::REFERRING_PHYSICIAN_NAME, "referring"),
+    column(tags::STUDY_DESCRIPTION, "description"),
+    column(tags::PATIENT_NAME, "name"),
+    column(tags::PATIENT_ID, "patient"),
+    column(tags::ISSUER_OF_PATIENT_ID, "issuer"),
+    column(tags::PATIENT_BIRTH_DATE, "birth"),
+    column(tags::PATIENT_SEX, "sex"),
+    column(tags::PATIENT_AGE, "age"),
+    column(tags::STUDY_INSTANCE_UID, "uid"),
+    column(tags::STUDY_ID, "number"),
+    column(tags::NUMBER_OF_STUDY_RELATED_SERIES, "series"),
+    column(tags::NUMBER_OF_STUDY_RELATED_INSTANCES, "instances"),
 ];
 
 /// Those of table `series`.
 pub const SERIES: [Column; 12] = [
-    column(CLASS, "class"),
-    column(0x0008_0021, "date"),
-    column(0x0008_0031, "time"),
-    column(MODALITY, "modality"),
-    column(0x0008_0070, "manufacturer"),
-    column(0x0008_0080, "institution"),
-    column(0x0008_103e, "description"),
-    column(0x0018_0015, "body_part"),
-    column(SERIES_UID, "uid"),
-    column(SERIES_NUMBER, "number"),
-    column(SERIES_INSTANCES, "instances"),
-    column(0x0040_0244, "performed"),
+    column(tags::SOP_CLASS_UID, "class"),
+    column(tags::SERIES_DATE, "date"),
+    column(tags::SERIES_TIME, "time"),
+    column(tags::MODALITY, "modality"),
+    column(tags::MANUFACTURER, "manufacturer"),
+    column(tags::INSTITUTION_NAME, "institution"),
+    column(tags::SERIES_DESCRIPTION, "description"),
+    column(tags::BODY_PART_EXAMINED, "body_part"),
+    column(tags::SERIES_INSTANCE_UID, "uid"),
+    column(tags::SERIES_NUMBER, "number"),
+    column(tags::NUMBER_OF_SERIES_RELATED_INSTANCES, "instances"),
+    column(tags::PERFORMED_PROCEDURE_STEP_START_DATE, "performed"),
 ];
 
 /// Texts of a study that searches may begin at, by kind.
-pub const WORDS: [u32; 6] = [PATIENT_NAME, DOCTOR, DESCRIPTION, PATIENT_ID, ACCESSION, STUDY_ID];
+pub const WORDS: [u32; 6] = [
+    tags::PATIENT_NAME,
+    tags::REFERRING_PHYSICIAN_NAME,
+    tags::STUDY_DESCRIPTION,
+    tags::PATIENT_ID,
+    tags::ACCESSION_NUMBER,
+    tags::STUDY_ID,
+];
 
 /// Tables.
 pub const TABLES: &str = "

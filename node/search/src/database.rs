@@ -18,7 +18,7 @@ use std::{
 use pacsvault_dicom::{
     Vr,
     matching::{digits, folded, name_groups},
-    searched,
+    searched, tags,
 };
 use pacsvault_keys::Secret;
 use pacsvault_model::ids::{Digest, LogIndex, Tenant, Uid};
@@ -28,10 +28,7 @@ use rusqlite::{
 };
 
 use crate::{
-    columns::{
-        CLASS, CLASSES, INDEXES, MODALITIES, MODALITY, SERIES, SERIES_INSTANCES, SERIES_NUMBER, SERIES_UID, STUDY,
-        STUDY_DATE, STUDY_INSTANCES, STUDY_SERIES, STUDY_TIME, STUDY_UID, TABLES, WORDS,
-    },
+    columns::{INDEXES, SERIES, STUDY, TABLES, WORDS},
     rows::{Attributes, SeriesRow, StudyRow},
 };
 
@@ -317,16 +314,18 @@ fn write_study(
         let mut values: Vec<Value> = Vec::with_capacity(STUDY.len() + 3);
         for column in &STUDY {
             values.push(match column.tag {
-                STUDY_UID => uid.to_owned().into(),
-                MODALITIES => of_series(&row.series, MODALITY).into(),
-                CLASSES => of_series(&row.series, CLASS).into(),
-                STUDY_SERIES => count(row.series.len() as u64),
-                STUDY_INSTANCES => count(row.series.iter().map(|series| series.instances).sum()),
+                tags::STUDY_INSTANCE_UID => uid.to_owned().into(),
+                tags::MODALITIES_IN_STUDY => of_series(&row.series, tags::MODALITY).into(),
+                tags::SOP_CLASSES_IN_STUDY => of_series(&row.series, tags::SOP_CLASS_UID).into(),
+                tags::NUMBER_OF_STUDY_RELATED_SERIES => count(row.series.len() as u64),
+                tags::NUMBER_OF_STUDY_RELATED_INSTANCES => {
+                    count(row.series.iter().map(|series| series.instances).sum())
+                }
                 tag => written(&row.attributes, tag).into(),
             });
         }
-        let date = written(&row.attributes, STUDY_DATE);
-        let moment = if date.is_empty() { date } else { date + &written(&row.attributes, STUDY_TIME) };
+        let date = written(&row.attributes, tags::STUDY_DATE);
+        let moment = if date.is_empty() { date } else { date + &written(&row.attributes, tags::STUDY_TIME) };
         values.extend([ids.next().map_or(Value::Null, Value::from), tenant.to_owned().into(), moment.clone().into()]);
         let id = insert(changes, "study", &STUDY.map(|column| column.name), "id, tenant, moment", values)?;
         if is_whole {
@@ -345,12 +344,12 @@ fn write_series(changes: &Transaction<'_>, study: i64, row: &SeriesRow) -> rusql
     let mut values: Vec<Value> = Vec::with_capacity(SERIES.len() + 2);
     for column in &SERIES {
         values.push(match column.tag {
-            SERIES_UID => row.uid.clone().into(),
-            SERIES_INSTANCES => count(row.instances),
+            tags::SERIES_INSTANCE_UID => row.uid.clone().into(),
+            tags::NUMBER_OF_SERIES_RELATED_INSTANCES => count(row.instances),
             tag => written(&row.attributes, tag).into(),
         });
     }
-    let number = row.attributes.get(&SERIES_NUMBER).and_then(|number| number.trim().parse::<i32>().ok());
+    let number = row.attributes.get(&tags::SERIES_NUMBER).and_then(|number| number.trim().parse::<i32>().ok());
     values.extend([Value::from(study), Value::from(i64::from(number.unwrap_or(i32::MAX)))]);
     insert(changes, "series", &SERIES.map(|column| column.name), "study, place", values)?;
     Ok(())

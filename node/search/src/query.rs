@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use pacsvault_dicom::{
     Level, Vr, keyword,
     matching::{BadKey, Wanted},
-    searched,
+    searched, tags,
 };
 use pacsvault_model::catalog::command::Attribute;
 use pacsvault_ports::peer::{Find, FindLevel};
@@ -22,10 +22,7 @@ use rusqlite::{
     types::{Value, ValueRef},
 };
 
-use crate::columns::{
-    CLASS, CLASSES, Column, INSTANCE_UID, ISSUER, MODALITIES, MODALITY, OF_PATIENT, PATIENT_ID, PATIENT_NAME, SERIES,
-    SERIES_UID, STUDY, STUDY_DATE, STUDY_TIME, STUDY_UID, WORDS,
-};
+use crate::columns::{Column, OF_PATIENT, SERIES, STUDY, WORDS};
 
 /// Longest search: the worst one over a million studies takes a fraction of a second.
 const SEARCH_FOR: Duration = Duration::from_secs(20);
@@ -104,7 +101,7 @@ impl Conditions {
         match wanted {
             Wanted::Any => {}
             Wanted::Span(from, to) => self.add(format!("{column} <> '' AND {column} BETWEEN ? AND ?"), [from, to]),
-            Wanted::Like(patterns) if tag == MODALITIES => {
+            Wanted::Like(patterns) if tag == tags::MODALITIES_IN_STUDY => {
                 // Several values in one column; a star may reach over several of them.
                 let reaches = patterns.iter().any(|pattern| pattern.contains('*'));
                 let any = repeated(&format!("'\\'||{column}||'\\' GLOB ?"), patterns.len(), " OR ");
@@ -168,13 +165,13 @@ impl Question {
                 continue;
             }
             // Classes of a study are those of its series.
-            let tag = if *tag == CLASSES { CLASS } else { *tag };
+            let tag = if *tag == tags::SOP_CLASSES_IN_STUDY { tags::SOP_CLASS_UID } else { *tag };
             let column = |columns: &'static [Column]| columns.iter().find(|column| column.tag == tag);
             if let Some(column) = column(&STUDY) {
                 question.of_study.push(Key { column, vr: attribute.vr, wanted });
             } else if let Some(column) = column(&SERIES) {
                 question.of_series.push(Key { column, vr: attribute.vr, wanted });
-            } else if tag == INSTANCE_UID && !has_wildcard(value) {
+            } else if tag == tags::SOP_INSTANCE_UID && !has_wildcard(value) {
                 question.instances = value.split('\\').map(|uid| uid.trim().to_owned()).collect();
             } else if attribute.level != Level::Instance || find.level != FindLevel::Instance {
                 let text = format!("{} can be searched only at the instance level", attribute.keyword);
@@ -238,8 +235,8 @@ fn of_words(find: &Find, key: &Key) -> (Conditions, bool) {
 
 impl Search {
     fn new(find: &Find, question: &Question) -> Self {
-        let has_date = question.of_study.iter().any(|key| key.column.tag == STUDY_DATE);
-        let has_uid = question.of_study.iter().any(|key| key.column.tag == STUDY_UID);
+        let has_date = question.of_study.iter().any(|key| key.column.tag == tags::STUDY_DATE);
+        let has_uid = question.of_study.iter().any(|key| key.column.tag == tags::STUDY_INSTANCE_UID);
         let ranked = question.of_study.iter().enumerate().filter_map(|(at, key)| Some((rank(key)?, at)));
         // Days have fewer studies than parts of words.
         let first = ranked.min().filter(|(rank, _)| !(has_uid || has_date && *rank == 2)).map(|(_, at)| at);
@@ -247,7 +244,7 @@ impl Search {
         let by_word = first.is_some() && !by_patient;
         let (moment, id) = if by_word { ("w.moment", "w.study") } else { ("s.moment", "s.id") };
         let mut conditions = Conditions::default();
-        let mut needs_study = !by_word || !matches!(find.order, None | Some((STUDY_DATE | STUDY_TIME, _)));
+        let mut needs_study = !by_word || !matches!(find.order, None | Some((tags::STUDY_DATE | tags::STUDY_TIME, _)));
         if !by_word {
             conditions.add("s.tenant = ?", [find.tenant.to_string()]);
         }
@@ -263,8 +260,8 @@ impl Search {
                 if whole {
                     continue;
                 }
-            } else if key.column.tag == STUDY_DATE {
-                conditions.add_wanted(moment, STUDY_DATE, key.vr, key.wanted.clone());
+            } else if key.column.tag == tags::STUDY_DATE {
+                conditions.add_wanted(moment, tags::STUDY_DATE, key.vr, key.wanted.clone());
                 continue;
             }
             needs_study = true;
@@ -281,8 +278,11 @@ impl Search {
         for Key { column, vr, wanted } in &question.of_series {
             // The index of dates knows the modalities of a study, and spares the look at most series.
             let is_plain = |value: &String| !value.is_empty() && !has_wildcard(value);
-            if !by_word && column.tag == MODALITY && matches!(wanted, Wanted::Like(all) if all.iter().all(is_plain)) {
-                conditions.add_wanted("s.modalities", MODALITIES, *vr, wanted.clone());
+            if !by_word
+                && column.tag == tags::MODALITY
+                && matches!(wanted, Wanted::Like(all) if all.iter().all(is_plain))
+            {
+                conditions.add_wanted("s.modalities", tags::MODALITIES_IN_STUDY, *vr, wanted.clone());
             }
             of_series.add_wanted(&format!("r.{}", column.name), column.tag, *vr, wanted.clone());
         }
@@ -308,10 +308,10 @@ impl Search {
         let (by, descending) = match find.order {
             _ if find.level == FindLevel::Patient => return Ok((vec!["s.patient".into(), "s.issuer".into()], false)),
             None => (self.moment, true),
-            Some((STUDY_DATE | STUDY_TIME, descending)) => (self.moment, descending),
-            Some((PATIENT_NAME, descending)) => ("lower(s.name)", descending),
-            Some((PATIENT_ID, descending)) => ("s.patient", descending),
-            Some((0x0008_0050, descending)) => ("s.accession", descending),
+            Some((tags::STUDY_DATE | tags::STUDY_TIME, descending)) => (self.moment, descending),
+            Some((tags::PATIENT_NAME, descending)) => ("lower(s.name)", descending),
+            Some((tags::PATIENT_ID, descending)) => ("s.patient", descending),
+            Some((tags::ACCESSION_NUMBER, descending)) => ("s.accession", descending),
             Some((tag, _)) => {
                 let text = format!(
                     "cannot sort studies by {}; use StudyDate, PatientName, PatientID or AccessionNumber",
@@ -446,7 +446,15 @@ fn some_rows(
             continue;
         }
         let row = if is_patient {
-            let tags = [PATIENT_ID, ISSUER, PATIENT_NAME, 0x0010_0030, 0x0010_0040].into_iter().chain(OF_PATIENT);
+            let tags = [
+                tags::PATIENT_ID,
+                tags::ISSUER_OF_PATIENT_ID,
+                tags::PATIENT_NAME,
+                tags::PATIENT_BIRTH_DATE,
+                tags::PATIENT_SEX,
+            ]
+            .into_iter()
+            .chain(OF_PATIENT);
             attributes(row, tags)?
         } else {
             whole(connection, &place[1], place.get(3))?
@@ -499,5 +507,5 @@ pub fn count(connection: &mut Connection, find: &Find, question: &Question) -> R
 /// Study of a row, and its series.
 pub fn series_of(row: &[Attribute]) -> Option<(&str, &str)> {
     let value = |tag: u32| row.iter().find(|attribute| attribute.tag == tag).map(|attribute| attribute.value.as_str());
-    Some((value(STUDY_UID)?, value(SERIES_UID)?))
+    Some((value(tags::STUDY_INSTANCE_UID)?, value(tags::SERIES_INSTANCE_UID)?))
 }

@@ -8,7 +8,7 @@ use std::{collections::BTreeSet, time::Instant};
 use pacsvault_admin::restore::{ChangeCounts, Plan, PointInTimeRestore};
 use pacsvault_cli_args::Restore;
 use pacsvault_client::Client;
-use pacsvault_dicom::patient_label;
+use pacsvault_dicom::{patient_label, tags};
 use pacsvault_model::{
     catalog::{command::Govern, history::Point},
     ids::{Extent, VersionNumber},
@@ -29,7 +29,6 @@ use crate::{
 
 /// Studies that a plan for people names one by one.
 const ROWS_SHOWN: usize = 40;
-const STUDY: u32 = 0x0020_000d;
 
 pub async fn run(context: &Context, args: Restore) -> Result<(), Failure> {
     let Some(time) = args.as_of else { return version(context, &args, VersionNumber(args.number.unwrap_or(0))).await };
@@ -113,7 +112,7 @@ async fn of_patient_then(client: &Client, past: &Client, patient: &str) -> Resul
     let id = patient.rsplit_once('@').map_or(patient, |(id, _)| id);
     for row in past.corrections().patient_studies(id).await? {
         let is_meant = id == patient || patient_label(&row) == patient.trim_end_matches('@');
-        for study in row.iter().filter(|attribute| is_meant && attribute.tag == STUDY) {
+        for study in row.iter().filter(|attribute| is_meant && attribute.tag == tags::STUDY_INSTANCE_UID) {
             all.insert(extent(client, &study.value)?);
         }
     }
