@@ -30,9 +30,10 @@ const CRATES: &[Crate] = &[
     Crate { dir: "core/authz", name: "authz", may_use: &["model"] },
     Crate { dir: "core/ports", name: "ports", may_use: &["model", "authz"] },
     Crate { dir: "core/files", name: "files", may_use: &["ports"] },
+    Crate { dir: "core/http", name: "http", may_use: &[] },
     Crate { dir: "core/runtime", name: "runtime", may_use: &["model", "ports"] },
-    Crate { dir: "core/keys", name: "keys", may_use: &["model", "ports", "files"] },
-    Crate { dir: "core/security", name: "security", may_use: &["model", "authz", "ports", "files"] },
+    Crate { dir: "core/keys", name: "keys", may_use: &["model", "ports", "files", "http"] },
+    Crate { dir: "core/security", name: "security", may_use: &["model", "authz", "ports", "files", "http"] },
     Crate { dir: "core/coordinator", name: "coordinator", may_use: &["model", "ports", "keys"] },
     Crate { dir: "core/view", name: "view", may_use: &["model", "ports"] },
     Crate {
@@ -259,6 +260,7 @@ const OWNED: &[(&str, &[&str])] = &[
     ("openraft", &["consensus", "chaos"]),
     ("tonic", &["transport", "proto"]),
     ("rustic_core", &["backup"]),
+    ("reqwest", &["http"]),
     ("rcgen", &["security"]),
 ];
 

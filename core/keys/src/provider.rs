@@ -8,7 +8,7 @@
 use std::{
     fs,
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Mutex, PoisonError},
     time::Duration,
 };
 
@@ -19,12 +19,9 @@ use cryptoki::{
     session::{Session, UserType},
     types::AuthPin,
 };
+use pacsvault_http::{Body, Request};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use ureq::{
-    Agent,
-    tls::{PemItem, RootCerts, TlsConfig, parse_pem},
-};
 
 use crate::{Error, hex, secret::Secret};
 
@@ -125,31 +122,23 @@ impl Provider {
             ));
         }
         let what = format!("request to {address} failed");
-        let mut tls = TlsConfig::builder()
-            .unversioned_rustls_crypto_provider(Arc::new(rustls::crypto::aws_lc_rs::default_provider()));
-        if let Some(ca) = ca {
-            let pem = read(ca)?;
-            let certificates = parse_pem(pem.as_bytes()).filter_map(|item| match item {
-                Ok(PemItem::Certificate(certificate)) => Some(certificate),
-                _ => None,
-            });
-            tls = tls.root_certs(RootCerts::Specific(Arc::new(certificates.collect())));
-        } else if host.is_none() {
+        if ca.is_none() && host.is_none() {
             return Err(failed(
                 &what,
                 "HTTPS requires the server's CA certificate; specify it with --server-ca, or with `ca` in the keyring",
             ));
         }
-        let config = Agent::config_builder().timeout_global(Some(ANSWER_WITHIN)).http_status_as_error(false);
-        let agent: Agent = config.tls_config(tls.build()).build().into();
-        let reply = agent
-            .post(format!("{address}/v1/{mount}/{step}/{key}"))
-            .header("X-Vault-Token", read(token_file)?)
-            .content_type("application/json")
-            .send(json!({field: value}).to_string())
-            .and_then(|mut reply| Ok((reply.status(), reply.body_mut().read_to_string()?)));
-        let (status, text) = reply.map_err(|error| failed(&what, error))?;
-        let said: Value = serde_json::from_str(&text).unwrap_or_default();
+        let ca_pem = ca.as_deref().map(read).transpose()?.unwrap_or_default();
+        let response = pacsvault_http::send(Request {
+            url: &format!("{address}/v1/{mount}/{step}/{key}"),
+            credential: Some(("X-Vault-Token", read(token_file)?)),
+            body: Some(Body { content_type: "application/json", text: json!({field: value}).to_string() }),
+            ca_pem: &ca_pem,
+            timeout: ANSWER_WITHIN,
+        });
+        let response = response.map_err(|error| failed(&what, error))?;
+        let status = response.status;
+        let said: Value = serde_json::from_slice(&response.body).unwrap_or_default();
         let found = said["data"][answer].as_str().map(str::to_owned);
         found.ok_or_else(|| failed(&what, format!("the server returned {status}: {}", said["errors"])))
     }

@@ -15,6 +15,7 @@ use base64::{
 };
 use form_urlencoded::{Serializer, byte_serialize};
 use jsonwebtoken::{AlgorithmFamily, DecodingKey, Validation, errors::ErrorKind, jwk::Jwk};
+use pacsvault_http::{Body, Request};
 use pacsvault_model::{
     origin::PERSON,
     policy::{Person, check_subject, is_safe_url},
@@ -23,7 +24,6 @@ use pacsvault_model::{
 use pacsvault_ports::peer::{Class, ErrorCode, RequestError};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use ureq::tls::{PemItem, RootCerts, TlsConfig, parse_pem};
 
 /// How long the provider may take.
 pub const ANSWER_WITHIN: Duration = Duration::from_secs(4);
@@ -60,25 +60,20 @@ fn ask(oidc: &Oidc, url: &str, form: &[(&str, &str)]) -> Result<Value, RequestEr
     }
     let pem = oidc.ca_pem.clone().or_else(|| SYSTEM_ROOTS.iter().find_map(|path| std::fs::read_to_string(path).ok()));
     let pem = pem.unwrap_or_default();
-    let roots =
-        parse_pem(pem.as_bytes()).filter_map(|it| if let Ok(PemItem::Certificate(it)) = it { Some(it) } else { None });
-    let tls = TlsConfig::builder()
-        .unversioned_rustls_crypto_provider(Arc::new(rustls::crypto::aws_lc_rs::default_provider()))
-        .root_certs(RootCerts::Specific(Arc::new(roots.collect())));
-    let config = ureq::Agent::config_builder().timeout_global(Some(ANSWER_WITHIN)).http_status_as_error(false);
-    let config = if url.starts_with("https:") { config } else { config.proxy(None) };
-    let agent = config.max_redirects(0).tls_config(tls.build()).build().new_agent();
-    let reply = match &oidc.client_secret {
-        _ if form.is_empty() => agent.get(url).call(),
-        None => agent.post(url).send_form(form.iter().copied().chain([("client_id", oidc.client_id.as_str())])),
-        Some(secret) => {
+    let mut request = Request { url, credential: None, body: None, ca_pem: &pem, timeout: ANSWER_WITHIN };
+    if !form.is_empty() {
+        let mut fields = Serializer::new(String::new());
+        fields.extend_pairs(form);
+        if let Some(secret) = &oidc.client_secret {
             let both = [&oidc.client_id, secret].map(|text| byte_serialize(text.as_bytes()).collect::<String>());
-            let basic = format!("Basic {}", STANDARD.encode(both.join(":")));
-            agent.post(url).header("authorization", basic).send_form(form.iter().copied())
+            request.credential = Some(("authorization", format!("Basic {}", STANDARD.encode(both.join(":")))));
+        } else {
+            fields.append_pair("client_id", &oidc.client_id);
         }
-    };
-    let text = reply.and_then(|mut reply| reply.body_mut().read_to_string()).map_err(|error| away(url, error))?;
-    serde_json::from_str(&text).map_err(|_| away(url, "the response is not valid JSON"))
+        request.body = Some(Body { content_type: "application/x-www-form-urlencoded", text: fields.finish() });
+    }
+    let response = pacsvault_http::send(request).map_err(|error| away(url, error))?;
+    serde_json::from_slice(&response.body).map_err(|_| away(url, "the response is not valid JSON"))
 }
 
 /// One address of the provider. `SPEC: OpenID Connect Discovery §4`.
