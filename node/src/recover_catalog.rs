@@ -499,6 +499,9 @@ impl Rebuilding {
                 node.name
             );
         }
+        if let Some(activate) = Command::activate_newest_version() {
+            self.done(activate).await?;
+        }
         wanted.iter().for_each(|profile| profiles.learn(profile, 1));
         let volumes = found.nodes.iter().flat_map(|node| &node.volumes).map(|(id, _)| *id).collect();
         let (mut tally, mut tenants) = (Tally::default(), BTreeSet::new());

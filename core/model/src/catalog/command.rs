@@ -29,9 +29,12 @@ pub use crate::attribute::Attribute;
 
 /// The highest cluster version that this build supports. [`Command::version`] never exceeds it.
 ///
-/// A cluster starts at version 1. After a release, increase this number for every change that a replica of that release
-/// would not read or apply identically, and keep the old behavior until the layout's `format` reaches the new number.
+/// After a release, increase this number for every change that a replica of that release would not read or apply
+/// identically, and keep the old behavior until the layout's `format` reaches the new number.
 pub const COMMANDS_VERSION: u32 = 1;
+
+/// The cluster version that [`Command::InitCluster`] establishes.
+pub const INITIAL_CLUSTER_VERSION: u32 = 1;
 
 /// A change to the catalog.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -199,9 +202,14 @@ impl Command {
             | Self::Settle(_)
             | Self::Replace(_)
             | Self::Put(_)
-            | Self::Bucket(_)
-            | Self::Govern(_) => 1,
+            | Self::Bucket(_) => 1,
+            Self::Govern(govern) => govern.version(),
         }
+    }
+
+    /// Returns the command that raises a new cluster to [`COMMANDS_VERSION`], or `None` if it starts at that version.
+    pub fn activate_newest_version() -> Option<Self> {
+        (COMMANDS_VERSION > INITIAL_CLUSTER_VERSION).then_some(Self::Activate { version: COMMANDS_VERSION })
     }
 }
 
@@ -497,6 +505,34 @@ pub enum Govern {
 }
 
 impl Eq for Govern {}
+
+impl Govern {
+    /// Returns the cluster version that this command requires. See [`Command::version`].
+    fn version(&self) -> u32 {
+        match self {
+            Self::Recover(step) => step.version(),
+            Self::Request(commands) => commands.iter().map(Command::version).fold(1, u32::max),
+            Self::SetPolicy(_)
+            | Self::Record(_)
+            | Self::Retain { .. }
+            | Self::Hold(..)
+            | Self::Release(..)
+            | Self::Restore(_)
+            | Self::Purge(_)
+            | Self::Revert(..)
+            | Self::Erase(_)
+            | Self::Tier(..)
+            | Self::Resume(_)
+            | Self::Emergency(..)
+            | Self::Share(_)
+            | Self::Unshare(..)
+            | Self::Report(_)
+            | Self::Approve(_)
+            | Self::Decline(_)
+            | Self::Tick(..) => 1,
+        }
+    }
+}
 
 impl From<Govern> for Command {
     fn from(govern: Govern) -> Self {

@@ -51,6 +51,24 @@ pub enum Step {
     End(Policy),
 }
 
+impl Step {
+    /// Returns the cluster version that must be active before this step can enter the log.
+    pub(crate) fn version(&self) -> u32 {
+        match self {
+            Self::Begin { .. }
+            | Self::Log(_)
+            | Self::Hold { .. }
+            | Self::Dates(..)
+            | Self::Skip(..)
+            | Self::Expect(..)
+            | Self::Backdate(_)
+            | Self::Report(..)
+            | Self::Bucket(..)
+            | Self::End(_) => 1,
+        }
+    }
+}
+
 /// How a version came to be.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Stored {

@@ -12,7 +12,7 @@ use std::{collections::BTreeMap, sync::Arc};
 use pacsvault_model::{
     catalog::{
         COMMANDS_VERSION, Error, Outcome, Rejection, View,
-        command::{DrainTarget, JoinNode},
+        command::{DrainTarget, INITIAL_CLUSTER_VERSION, JoinNode},
     },
     ids::{ClusterId, LayoutVersion, NodeId, ProfileName, VolumeId},
     layout::{
@@ -506,7 +506,7 @@ fn empty_layout(cluster: ClusterId, default_profile: ProfileName, version: u64) 
     Layout {
         cluster,
         version: LayoutVersion(version),
-        format: 1,
+        format: INITIAL_CLUSTER_VERSION,
         nodes: BTreeMap::new(),
         volumes: BTreeMap::new(),
         profiles: BTreeMap::new(),

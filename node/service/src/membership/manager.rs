@@ -292,6 +292,7 @@ impl MembershipManager {
         let origin = Origin { principal: caller, ..replica.origin() };
         let mut commands = vec![init, Command::JoinNode(self.registrar.introduction())];
         if let Some(policy) = self.first_policy.get() {
+            commands.extend(Command::activate_newest_version());
             commands.push(Govern::SetPolicy(policy.clone()).into());
         }
         let outcomes = replica.propose(Proposal::new(origin, commands)).await?;
