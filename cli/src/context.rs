@@ -11,11 +11,11 @@ use pacsvault_ports::{
 };
 use pacsvault_runtime::wall_now;
 use pacsvault_security::expiry;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::{
     failure::Failure,
-    output::{self, Out, path_text, remark},
+    output::{self, Out, Report, path_text, remark},
     token_cache,
 };
 
@@ -47,12 +47,8 @@ impl Context {
     /// Connects to the cluster and warns about expiring certificates, because some users never run `status`.
     pub fn connect(&self) -> Result<Client, Failure> {
         let client = self.connect_quietly()?;
-        for Warning { code, message, action } in expiry::warnings(&client.credentials(), wall_now()) {
-            remark(if self.out.json {
-                json!({"warning": {"code": code, "message": message, "action": action}}).to_string()
-            } else {
-                format!("warning[{code}]: {message}: {action}")
-            });
+        for warning in expiry::warnings(&client.credentials(), wall_now()) {
+            self.out.print_to_stderr(&warning);
         }
         Ok(client)
     }
@@ -93,4 +89,16 @@ fn apply_fallback(settings: Settings, config_flag: Option<&Path>) -> Result<Sett
         ))
     });
     Ok(settings.or(Settings::from_file(&selection::operator_config(&data_dir))?))
+}
+
+impl Report for Warning {
+    fn json(&self) -> Value {
+        let Self { code, message, action } = self;
+        json!({"warning": {"code": code, "message": message, "action": action}})
+    }
+
+    fn text(&self) -> String {
+        let Self { code, message, action } = self;
+        format!("warning[{code}]: {message}: {action}")
+    }
 }

@@ -19,11 +19,7 @@ use pacsvault_cli_args::{Cli, Command, Common, Data, Protection, Tools, backup::
 use pacsvault_ports::peer::ErrorCode;
 use pacsvault_runtime::allocator::{Allocator, keep_freed_memory};
 
-use crate::{
-    context::Context,
-    failure::Failure,
-    output::{Out, remark},
-};
+use crate::{context::Context, failure::Failure, output::Out};
 
 #[global_allocator]
 static ALLOCATOR: Allocator = Allocator;
@@ -94,11 +90,7 @@ fn report_usage_error(error: &clap::Error, arguments: &[OsString]) -> ExitCode {
 }
 
 fn report(out: Out, failure: &Failure) -> ExitCode {
-    if out.json {
-        remark(failure.value().to_string());
-    } else {
-        remark(failure.to_string());
-    }
+    out.print_to_stderr(failure);
     failure.exit.into()
 }
 

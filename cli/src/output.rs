@@ -65,9 +65,19 @@ impl Out {
     }
 
     /// Prints one result in the selected format.
-    #[allow(dead_code, reason = "the commands are converted in the next commits")]
     pub fn print(self, report: &impl Report) {
         if self.json { self.value(&report.json()) } else { self.say(report.text()) }
+    }
+
+    /// Prints a result whose text is a notice, such as a skipped file. The JSON line goes to standard output with the
+    /// other results, and the text goes to standard error.
+    pub fn print_notice(self, report: &impl Report) {
+        if self.json { self.value(&report.json()) } else { remark(report.text()) }
+    }
+
+    /// Prints an error or a warning to standard error in the selected format.
+    pub fn print_to_stderr(self, report: &impl Report) {
+        remark(if self.json { report.json().to_string() } else { report.text() });
     }
 
     /// JSON, or these words.
@@ -95,13 +105,22 @@ impl Out {
 }
 
 /// The result of a command, which provides both of its output formats.
-#[allow(dead_code, reason = "the commands are converted in the next commits")]
 pub trait Report {
     /// Returns the JSON line.
     fn json(&self) -> Value;
 
     /// Returns the text for a human reader, without a final newline.
     fn text(&self) -> String;
+}
+
+impl Report for Failure {
+    fn json(&self) -> Value {
+        self.value()
+    }
+
+    fn text(&self) -> String {
+        self.to_string()
+    }
 }
 
 /// One record of a listing, which provides both of its output formats.
@@ -213,16 +232,31 @@ pub fn show(out: Out, fields: &[&str], rows: impl IntoIterator<Item = Value>) {
 
 /// Ends a command that has only shown what it would do.
 pub fn dry_run(out: Out) -> Result<(), Failure> {
-    out.either(&json!({"done": false}), || {
-        "\nDry run: no changes were made. Run the command again with --yes to apply them.".to_owned()
-    });
+    let message = "\nDry run: no changes were made. Run the command again with --yes to apply them.";
+    out.print(&Completion { done: false, message });
     Ok(())
 }
 
 /// Ends a command that has made its change.
 pub fn done(out: Out, words: impl ToString) -> Result<(), Failure> {
-    out.either(&json!({"done": true}), || words.to_string());
+    out.print(&Completion { done: true, message: &words.to_string() });
     Ok(())
+}
+
+/// The final result of a command, which states whether the command made its change.
+struct Completion<'a> {
+    done: bool,
+    message: &'a str,
+}
+
+impl Report for Completion<'_> {
+    fn json(&self) -> Value {
+        json!({"done": self.done})
+    }
+
+    fn text(&self) -> String {
+        self.message.to_owned()
+    }
 }
 
 #[cfg(test)]

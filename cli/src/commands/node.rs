@@ -4,10 +4,15 @@ use std::time::Duration;
 
 use pacsvault_cli_args::{Node, Target, Undrain};
 use pacsvault_client::Client;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::shared::drain;
-use crate::{context::Context, failure::Failure, output::remark, resolve};
+use crate::{
+    context::Context,
+    failure::Failure,
+    output::{Report, remark},
+    resolve,
+};
 
 pub async fn run(context: &Context, command: Node) -> Result<(), Failure> {
     match command {
@@ -24,7 +29,21 @@ async fn ok_to_stop(context: &Context, client: &Client, node: &str, wait: Durati
     let layout = client.layout().await?;
     let name = &resolve::cluster::node(&layout, node)?.name;
     client.admin().ok_to_stop(name, wait, |why| remark(format!("not yet safe to stop: {why}"))).await?;
-    let value = json!({"node": name.as_str(), "ok_to_stop": true});
-    context.out.either(&value, || format!("It is safe to stop {name}. Do not stop another node until it is back."));
+    context.out.print(&StopPermission { node: name.as_str() });
     Ok(())
+}
+
+/// The confirmation that a node can be stopped safely.
+struct StopPermission<'a> {
+    node: &'a str,
+}
+
+impl Report for StopPermission<'_> {
+    fn json(&self) -> Value {
+        json!({"node": self.node, "ok_to_stop": true})
+    }
+
+    fn text(&self) -> String {
+        format!("It is safe to stop {}. Do not stop another node until it is back.", self.node)
+    }
 }

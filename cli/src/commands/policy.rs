@@ -12,13 +12,13 @@ use pacsvault_model::{
     wire::v1,
 };
 use pacsvault_security::oidc::Login;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::shared::{destructive::destroy, retention_status::about};
 use crate::{
     context::Context,
     failure::Failure,
-    output::{done, dry_run, path_text, remark, show, time_text},
+    output::{Report, done, dry_run, path_text, remark, show, time_text},
 };
 
 pub async fn run(context: &Context, command: args::Policy) -> Result<(), Failure> {
@@ -28,7 +28,7 @@ pub async fn run(context: &Context, command: args::Policy) -> Result<(), Failure
         if old.version == 0 {
             remark("note: no policy has been applied yet. Gateways can access all tenants, and the trash is disabled");
         }
-        context.out.either(&json!(old), || toml::to_string(&old).expect("texts, numbers and tables"));
+        context.out.print(&old);
         return Ok(());
     };
     let text = fs::read_to_string(&file).map_err(|error| Failure::file("read", &file, &error))?;
@@ -76,7 +76,7 @@ pub async fn replace(
     }
     let new = Policy::try_from(new).map_err(|invalid| Failure::usage(invalid.to_string()))?;
     for line in differences(old, new.message()) {
-        context.out.either(&json!({"change": line}), || line.clone());
+        context.out.print(&PolicyChange { description: line });
     }
     if let Some(oidc) = new.message().oidc.clone().filter(|oidc| Some(oidc) != old.oidc.as_ref())
         && let Ok(Err(fault)) = tokio::task::spawn_blocking(move || Login::new(String::new()).url(&oidc, &[])).await
@@ -110,16 +110,54 @@ async fn try_rules(context: &Context, client: &Client, tenant: &v1::TenantPolicy
     };
     client.governance().explain_retention(asked, count).await?;
     bar.finish_and_clear();
-    let all = bar.position();
-    context.out.either(&json!({"tenant": tenant.name, "studies": all}), || {
-        format!(
-            "\nNew retention dates in tenant {} (studies checked: {all}). Once applied, they cannot be shortened:",
-            tenant.name
-        )
-    });
+    context.out.print(&RetentionPreview { tenant: &tenant.name, studies: bar.position() });
     let rows = by_rule.into_iter().map(|((rule, if_latest), (count, first, last))| {
         json!({"rule": rule, "if_latest": if_latest, "studies": count, "earliest": time_text(first), "latest": time_text(last)})
     });
     show(context.out, &["rule", "if_latest", "studies", "earliest", "latest"], rows);
     Ok(())
+}
+
+impl Report for v1::Policy {
+    fn json(&self) -> Value {
+        json!(self)
+    }
+
+    fn text(&self) -> String {
+        toml::to_string(self).expect("texts, numbers and tables")
+    }
+}
+
+/// One difference between the current policy and the new policy.
+struct PolicyChange {
+    description: String,
+}
+
+impl Report for PolicyChange {
+    fn json(&self) -> Value {
+        json!({"change": self.description})
+    }
+
+    fn text(&self) -> String {
+        self.description.clone()
+    }
+}
+
+/// The heading of the retention dates that new rules would set.
+struct RetentionPreview<'a> {
+    tenant: &'a str,
+    studies: u64,
+}
+
+impl Report for RetentionPreview<'_> {
+    fn json(&self) -> Value {
+        json!({"tenant": self.tenant, "studies": self.studies})
+    }
+
+    fn text(&self) -> String {
+        format!(
+            "\nNew retention dates in tenant {} (studies checked: {}). Once applied, they cannot be shortened:",
+            self.tenant, self.studies
+        )
+    }
 }

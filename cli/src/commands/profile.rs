@@ -6,9 +6,13 @@ use pacsvault_model::{
     layout::{Layout, Profile as Kept},
 };
 use pacsvault_view::json;
-use serde_json::json;
+use serde_json::{Value, json};
 
-use crate::{context::Context, failure::Failure, output::table};
+use crate::{
+    context::Context,
+    failure::Failure,
+    output::{Listing, Report, Row, done},
+};
 
 /// Lists the profiles, or defines one.
 pub async fn run(context: &Context, command: Profile) -> Result<(), Failure> {
@@ -16,17 +20,23 @@ pub async fn run(context: &Context, command: Profile) -> Result<(), Failure> {
     match command {
         Profile::List => {
             let layout = client.layout().await?;
-            if context.out.json {
-                layout.profiles.values().for_each(|it| context.out.value(&json::profile(it, &layout)));
-            } else {
-                context.out.say(profiles_table(&layout));
+            let mut listing = Listing::new(context.out);
+            for profile in layout.profiles.values() {
+                listing.push(&ProfileRow { profile, layout: &layout });
             }
+            listing.finish(&[
+                "PROFILE",
+                "VERSION",
+                "ERASURE CODE",
+                "DURABILITY TARGET",
+                "MINIMUM DURABILITY",
+                "DEFAULT",
+            ]);
             Ok(())
         }
         Profile::Set { profile, default } => {
             client.admin().set_profile(profile.0, default).await?;
-            context.out.either(&json!({"done": true}), || "Saved the profile. It applies to new writes.".to_owned());
-            Ok(())
+            done(context.out, "Saved the profile. It applies to new writes.")
         }
     }
 }
@@ -41,29 +51,52 @@ pub async fn set_study_profile(context: &Context, study: Uid, profile: Option<Pr
         return Err(Failure::usage(text).hint(format!("available profiles: {}", names.join(", "))));
     }
     client.admin().set_study_profile(study.clone(), profile.clone()).await?;
-    let value = json!({"study": study.as_str(), "profile": profile.as_ref().map(|name| name.as_str())});
-    context.out.either(&value, || match profile {
-        Some(name) => format!("Assigned profile {name} to study {study}. It will be re-encoded in the background."),
-        None => format!("Cleared the profile assignment of study {study}. Its data keeps its current encoding."),
-    });
+    context.out.print(&ProfileAssignment { study, profile });
     Ok(())
 }
 
-fn profiles_table(layout: &Layout) -> String {
-    let row = |it: &Kept| {
-        let default = if it.name == layout.default_profile { "yes" } else { "" };
-        let (name, version, code) = (it.name.to_string(), it.version.to_string(), it.code.to_string());
+struct ProfileRow<'a> {
+    profile: &'a Kept,
+    layout: &'a Layout,
+}
+
+impl Row for ProfileRow<'_> {
+    fn json(&self) -> Value {
+        json::profile(self.profile, self.layout)
+    }
+
+    fn cells(&self) -> Vec<String> {
+        let profile = self.profile;
+        let default = if profile.name == self.layout.default_profile { "yes" } else { "" };
         vec![
-            name,
-            version,
-            code,
-            it.durability_target.to_string(),
-            it.minimum_durability.to_string(),
+            profile.name.to_string(),
+            profile.version.to_string(),
+            profile.code.to_string(),
+            profile.durability_target.to_string(),
+            profile.minimum_durability.to_string(),
             default.to_owned(),
         ]
-    };
-    let rows: Vec<Vec<String>> = layout.profiles.values().map(row).collect();
-    table(&["PROFILE", "VERSION", "ERASURE CODE", "DURABILITY TARGET", "MINIMUM DURABILITY", "DEFAULT"], &rows)
+    }
+}
+
+/// The profile that is now assigned to a study, if any.
+struct ProfileAssignment {
+    study: Uid,
+    profile: Option<ProfileName>,
+}
+
+impl Report for ProfileAssignment {
+    fn json(&self) -> Value {
+        json!({"study": self.study.as_str(), "profile": self.profile.as_ref().map(|name| name.as_str())})
+    }
+
+    fn text(&self) -> String {
+        let Self { study, profile } = self;
+        match profile {
+            Some(name) => format!("Assigned profile {name} to study {study}. It will be re-encoded in the background."),
+            None => format!("Cleared the profile assignment of study {study}. Its data keeps its current encoding."),
+        }
+    }
 }
 
 #[cfg(test)]
@@ -74,8 +107,9 @@ mod tests {
     #[test]
     fn profiles_are_listed_with_what_they_promise() {
         let layout = layout();
-        let text = profiles_table(&layout);
+        let row = ProfileRow { profile: &layout.profiles[&layout.default_profile], layout: &layout };
+        let text = row.cells().join("  ");
         assert!(text.contains("standard") && text.contains("2+1") && text.contains("any one node"), "{text}");
-        assert_eq!(json::profile(&layout.profiles[&layout.default_profile], &layout)["default"], true);
+        assert_eq!(row.json()["default"], true);
     }
 }

@@ -10,14 +10,15 @@ use pacsvault_client::receipt as proof;
 use pacsvault_files::Taken;
 use pacsvault_model::{ids::VersionNumber, receipt::Receipt as Promise};
 use pacsvault_ports::peer::ErrorCode;
+use pacsvault_security::Identity;
 use pacsvault_transfer::{FILE_MODE, download::check_replaceable};
 use pacsvault_view::json;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::{
     context::Context,
     failure::Failure,
-    output::{counted, failures, path_text, remark, size_text, time_text},
+    output::{Report, counted, failures, path_text, remark, size_text, time_text},
     resolve::object::parse_key,
 };
 
@@ -26,7 +27,7 @@ pub async fn run(context: &Context, command: Receipt) -> Result<(), Failure> {
     match command {
         Receipt::Show { file } => {
             let (_, receipt) = proof::decode_unverified(&read_file(&file)?)?;
-            context.out.either(&json::receipt(&receipt), || words(&receipt));
+            context.out.print(&receipt);
             if !context.out.json {
                 remark(format!(
                     "note: the signature was not checked; to verify it, run `pacsvault receipt verify {} --ca ca.pem`",
@@ -44,11 +45,7 @@ pub async fn run(context: &Context, command: Receipt) -> Result<(), Failure> {
             let (receipt, signed) = client.verification().issue_receipt(&sealed).await?;
             pacsvault_files::write(&out, &signed, FILE_MODE, Taken::Replace)
                 .map_err(|error| Failure::file("write", &out, &error))?;
-            let (mut value, out) = (json::receipt(&receipt), path_text(&out));
-            value["receipt"] = json!(out);
-            context
-                .out
-                .either(&value, || format!("Saved the receipt for {} v{} to {out}", receipt.key, receipt.version));
+            context.out.print(&ReceiptSaved { receipt: &receipt, file: &out });
             Ok(())
         }
     }
@@ -61,22 +58,17 @@ fn verify(context: &Context, files: &[PathBuf]) -> Result<(), Failure> {
     })?;
     let ca_pem = fs::read_to_string(&ca).map_err(|error| Failure::file("read", &ca, &error))?;
     if let [file] = files {
-        return verify_one(context, file, &ca_pem, words);
+        context.out.print(&verify_file(file, &ca_pem, Detail::Full)?);
+        return Ok(());
     }
     let mut refused = 0_u64;
     for file in files {
-        let line = |receipt: &Promise| {
-            let survives = failures(&receipt.durability).join("; ");
-            format!("  {} v{}, failures tolerated: {survives}", receipt.key, receipt.version)
-        };
-        let Err(failure) = verify_one(context, file, &ca_pem, line) else { continue };
-        refused += 1;
-        if context.out.json {
-            let mut value = failure.value();
-            value["receipt"] = json!(path_text(file));
-            context.out.value(&value);
-        } else {
-            remark(format!("{}: {failure}", path_text(file)));
+        match verify_file(file, &ca_pem, Detail::Brief) {
+            Ok(verified) => context.out.print(&verified),
+            Err(failure) => {
+                refused += 1;
+                context.out.print_notice(&ReceiptRejected { file, failure });
+            }
         }
     }
     if refused == 0 {
@@ -86,61 +78,123 @@ fn verify(context: &Context, files: &[PathBuf]) -> Result<(), Failure> {
     Err(Failure::failed(ErrorCode::InvalidReceipt, text).hint("see the errors listed above"))
 }
 
-fn verify_one(
-    context: &Context,
-    file: &Path,
-    ca_pem: &str,
-    words: impl FnOnce(&Promise) -> String,
-) -> Result<(), Failure> {
+fn verify_file<'a>(file: &'a Path, ca_pem: &str, detail: Detail) -> Result<ReceiptVerified<'a>, Failure> {
     let (receipt, signer) = proof::verify(&read_file(file)?, ca_pem)?;
-    let mut value = json::receipt(&receipt);
-    value["verified"] = json!(true);
-    value["signer"] = json!({"role": signer.role.as_str(), "name": signer.name});
-    value["receipt"] = json!(path_text(file));
-    context.out.either(&value, || {
-        format!(
-            "Receipt verified. It was signed by {} {} of this cluster at {}.\n{}",
-            signer.role,
-            signer.name,
-            time_text(receipt.signed_at().0),
-            words(&receipt)
-        )
-    });
-    Ok(())
+    Ok(ReceiptVerified { receipt, signer, file, detail })
 }
 
 fn read_file(path: &Path) -> Result<Vec<u8>, Failure> {
     fs::read(path).map_err(|error| Failure::file("read", path, &error))
 }
 
-fn words(receipt: &Promise) -> String {
-    let mut sites: Vec<(String, usize)> = Vec::new();
-    for (_, site, _) in receipt.stripes.iter().flat_map(|stripe| &stripe.shards) {
-        match sites.iter_mut().find(|(known, _)| known == site.as_str()) {
-            Some((_, count)) => *count += 1,
-            None => sites.push((site.to_string(), 1)),
-        }
+impl Report for Promise {
+    fn json(&self) -> Value {
+        json::receipt(self)
     }
-    let sites: Vec<String> = sites.iter().map(|(site, count)| format!("{site} {count}")).collect();
-    let degraded = if receipt.degraded { "  DEGRADED" } else { "" };
-    let facts = [
-        ("Key", receipt.key.to_string()),
-        ("Version", receipt.version.to_string()),
-        ("Size", format!("{} bytes ({})", receipt.size_bytes, size_text(receipt.size_bytes))),
-        ("BLAKE3", receipt.digest.to_string()),
-        ("Failures tolerated", format!("{}{degraded}", failures(&receipt.durability).join("; "))),
-        (
-            "Durability target",
-            format!(
-                "{} (profile {} v{}, {})",
-                receipt.durability_target, receipt.profile, receipt.profile_version, receipt.code
+
+    fn text(&self) -> String {
+        let mut sites: Vec<(String, usize)> = Vec::new();
+        for (_, site, _) in self.stripes.iter().flat_map(|stripe| &stripe.shards) {
+            match sites.iter_mut().find(|(known, _)| known == site.as_str()) {
+                Some((_, count)) => *count += 1,
+                None => sites.push((site.to_string(), 1)),
+            }
+        }
+        let sites: Vec<String> = sites.iter().map(|(site, count)| format!("{site} {count}")).collect();
+        let degraded = if self.degraded { "  DEGRADED" } else { "" };
+        let facts = [
+            ("Key", self.key.to_string()),
+            ("Version", self.version.to_string()),
+            ("Size", format!("{} bytes ({})", self.size_bytes, size_text(self.size_bytes))),
+            ("BLAKE3", self.digest.to_string()),
+            ("Failures tolerated", format!("{}{degraded}", failures(&self.durability).join("; "))),
+            (
+                "Durability target",
+                format!(
+                    "{} (profile {} v{}, {})",
+                    self.durability_target, self.profile, self.profile_version, self.code
+                ),
             ),
-        ),
-        ("Shards by site", format!("{} in {}", sites.join(", "), counted(receipt.stripes.len(), "stripe"))),
-        ("Committed", format!("{} (Raft term {}, index {})", time_text(receipt.time.0), receipt.term, receipt.index)),
-        ("Signed by", receipt.coordinator.clone()),
-        ("Cluster", receipt.cluster.to_string()),
-    ];
-    let lines: Vec<String> = facts.iter().map(|(name, value)| format!("  {name:<19} {value}")).collect();
-    lines.join("\n")
+            ("Shards by site", format!("{} in {}", sites.join(", "), counted(self.stripes.len(), "stripe"))),
+            ("Committed", format!("{} (Raft term {}, index {})", time_text(self.time.0), self.term, self.index)),
+            ("Signed by", self.coordinator.clone()),
+            ("Cluster", self.cluster.to_string()),
+        ];
+        let lines: Vec<String> = facts.iter().map(|(name, value)| format!("  {name:<19} {value}")).collect();
+        lines.join("\n")
+    }
+}
+
+struct ReceiptSaved<'a> {
+    receipt: &'a Promise,
+    file: &'a Path,
+}
+
+impl Report for ReceiptSaved<'_> {
+    fn json(&self) -> Value {
+        let mut value = self.receipt.json();
+        value["receipt"] = json!(path_text(self.file));
+        value
+    }
+
+    fn text(&self) -> String {
+        format!("Saved the receipt for {} v{} to {}", self.receipt.key, self.receipt.version, path_text(self.file))
+    }
+}
+
+/// How much of a verified receipt the text format shows.
+enum Detail {
+    Full,
+    Brief,
+}
+
+struct ReceiptVerified<'a> {
+    receipt: Promise,
+    signer: Identity,
+    file: &'a Path,
+    detail: Detail,
+}
+
+impl Report for ReceiptVerified<'_> {
+    fn json(&self) -> Value {
+        let mut value = self.receipt.json();
+        value["verified"] = json!(true);
+        value["signer"] = json!({"role": self.signer.role.as_str(), "name": self.signer.name});
+        value["receipt"] = json!(path_text(self.file));
+        value
+    }
+
+    fn text(&self) -> String {
+        let Self { receipt, signer, .. } = self;
+        let details = match self.detail {
+            Detail::Full => receipt.text(),
+            Detail::Brief => {
+                let survives = failures(&receipt.durability).join("; ");
+                format!("  {} v{}, failures tolerated: {survives}", receipt.key, receipt.version)
+            }
+        };
+        format!(
+            "Receipt verified. It was signed by {} {} of this cluster at {}.\n{details}",
+            signer.role,
+            signer.name,
+            time_text(receipt.signed_at().0)
+        )
+    }
+}
+
+struct ReceiptRejected<'a> {
+    file: &'a Path,
+    failure: Failure,
+}
+
+impl Report for ReceiptRejected<'_> {
+    fn json(&self) -> Value {
+        let mut value = self.failure.json();
+        value["receipt"] = json!(path_text(self.file));
+        value
+    }
+
+    fn text(&self) -> String {
+        format!("{}: {}", path_text(self.file), self.failure)
+    }
 }

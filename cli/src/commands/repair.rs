@@ -2,15 +2,15 @@
 
 use pacsvault_admin::retry;
 use pacsvault_cli_args::Repair;
-use pacsvault_model::health::report::Health;
+use pacsvault_model::{health::report::Health, layout::Layout};
 use pacsvault_view::json;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::shared::health;
 use crate::{
     context::Context,
     failure::Failure,
-    output::{table, time_text},
+    output::{Report, table, time_text},
 };
 
 /// Looks, or tries again.
@@ -20,43 +20,64 @@ pub async fn run(context: &Context, command: Repair) -> Result<(), Failure> {
         Repair::Status => {
             let health = retry::during_election(async || client.admin().health().await).await?;
             let layout = client.layout().await.ok();
-            context.out.either(&json::health(&health, layout.as_deref()), || words(&health));
+            context.out.print(&RepairStatus { health: &health, layout: layout.as_deref() });
             Ok(())
         }
         Repair::Retry => {
             client.admin().retry_quarantined().await?;
-            context.out.either(&json!({"retried": true}), || {
-                "Retrying the repair of all quarantined stripes. Follow the progress with `pacsvault repair status`."
-                    .to_owned()
-            });
+            context.out.print(&RetryStarted);
             Ok(())
         }
     }
 }
 
-fn words(health: &Health) -> String {
-    let mut lines = vec!["data:".to_owned()];
-    lines.extend(health::protection_words(health));
-    lines.extend(health::work_words(health));
-    if health.quarantined.is_empty() {
-        return lines.join("\n");
+struct RepairStatus<'a> {
+    health: &'a Health,
+    layout: Option<&'a Layout>,
+}
+
+impl Report for RepairStatus<'_> {
+    fn json(&self) -> Value {
+        json::health(self.health, self.layout)
     }
-    let rows: Vec<Vec<String>> = health
-        .quarantined
-        .iter()
-        .map(|it| vec![it.instance.to_string(), it.stripe.to_string(), time_text(it.since.0), it.reason.clone()])
-        .collect();
-    lines.push(String::new());
-    lines.push(table(&["WRITE ID", "STRIPE", "QUARANTINED AT", "REASON"], &rows));
-    let shown = health.quarantined.len() as u64;
-    if health.quarantined_total > shown {
-        lines.push(format!("and {} more", health.quarantined_total - shown));
-    }
-    lines.push(
+
+    fn text(&self) -> String {
+        let health = self.health;
+        let mut lines = vec!["data:".to_owned()];
+        lines.extend(health::protection_words(health));
+        lines.extend(health::work_words(health));
+        if health.quarantined.is_empty() {
+            return lines.join("\n");
+        }
+        let rows: Vec<Vec<String>> = health
+            .quarantined
+            .iter()
+            .map(|it| vec![it.instance.to_string(), it.stripe.to_string(), time_text(it.since.0), it.reason.clone()])
+            .collect();
+        lines.push(String::new());
+        lines.push(table(&["WRITE ID", "STRIPE", "QUARANTINED AT", "REASON"], &rows));
+        let shown = health.quarantined.len() as u64;
+        if health.quarantined_total > shown {
+            lines.push(format!("and {} more", health.quarantined_total - shown));
+        }
+        lines.push(
         "Quarantined stripes are retried when the cluster layout changes. To retry now, run `pacsvault repair retry`."
             .to_owned(),
     );
-    lines.join("\n")
+        lines.join("\n")
+    }
+}
+
+struct RetryStarted;
+
+impl Report for RetryStarted {
+    fn json(&self) -> Value {
+        json!({"retried": true})
+    }
+
+    fn text(&self) -> String {
+        "Retrying the repair of all quarantined stripes. Follow the progress with `pacsvault repair status`.".to_owned()
+    }
 }
 
 #[cfg(test)]
@@ -66,8 +87,8 @@ mod tests {
 
     #[test]
     fn each_stripe_quarantined_is_listed_with_its_reason() {
-        let text = words(&Health { quarantined_total: 5, ..health() });
+        let text = RepairStatus { health: &Health { quarantined_total: 5, ..health() }, layout: None }.text();
         assert!(text.contains("1 of 2 shards") && text.contains("and 4 more"), "{text}");
-        assert!(!words(&Health::default()).contains("WRITE ID"));
+        assert!(!RepairStatus { health: &Health::default(), layout: None }.text().contains("WRITE ID"));
     }
 }

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use pacsvault_admin::scrub::{ManualScrub, ScrubTarget, VolumeResult, WaitError};
 use pacsvault_cli_args::{Scrub, ScrubCommand};
 use pacsvault_model::{
-    ids::NodeId,
+    ids::{NodeId, VolumeId},
     layout::{Layout, NodeState},
 };
 use pacsvault_ports::peer::{ErrorCode, VolumeStatus};
@@ -23,7 +23,7 @@ use super::shared::health::AGES;
 use crate::{
     context::Context,
     failure::Failure,
-    output::{counted, table},
+    output::{Listing, Report, Row, counted},
     resolve,
 };
 
@@ -42,12 +42,8 @@ async fn scrub(context: &Context, args: &Scrub) -> Result<(), Failure> {
     let scrub = ManualScrub::start(&client, asked).await?;
     let before = scrub.volumes();
     let shards: u64 = before.values().map(|volume| volume.shards).sum();
-    let what = format!("{} on {}", counted(shards, "shard"), counted(before.len(), "volume"));
     if !args.wait {
-        let value = json!({"scrubbing": before.keys().map(ToString::to_string).collect::<Vec<_>>(), "shards": shards});
-        context
-            .out
-            .either(&value, || format!("Started scrubbing {what}. Follow the progress with `pacsvault scrub status`."));
+        context.out.print(&ScrubStarted { volumes: before, shards });
         return Ok(());
     }
     let bar = context.out.count_bar(shards);
@@ -55,13 +51,9 @@ async fn scrub(context: &Context, args: &Scrub) -> Result<(), Failure> {
     let results = waited.inspect_err(|_| bar.abandon())?;
     bar.finish_and_clear();
     let mut damaged = 0;
-    for VolumeResult { volume, verified, corrupt: found } in results {
-        damaged += found;
-        let name = volume_name(&layout, volume);
-        let value = json!({"volume": volume.to_string(), "verified": verified, "corrupt": found});
-        context.out.either(&value, || {
-            format!("Scrubbed volume {name}: {} verified, {found} corrupt", counted(verified, "shard"))
-        });
+    for result in results {
+        damaged += result.corrupt;
+        context.out.print(&VolumeScrubbed { result, layout: &layout });
     }
     if damaged == 0 {
         return Ok(());
@@ -116,20 +108,15 @@ async fn status(context: &Context) -> Result<(), Failure> {
     let client = context.connect()?;
     let (layout, view) = (client.layout().await?, client.admin().status().await);
     let now = wall_now().0;
-    let mut rows = Vec::new();
+    let mut listing = Listing::new(context.out);
     for (node, volume) in view.nodes.iter().flat_map(|node| {
         let name = node.id.map(|id| layout.name_of(id)).unwrap_or_default();
         node.answer.iter().flat_map(|status| &status.volumes).map(move |volume| (name.clone(), volume))
     }) {
-        if context.out.json {
-            context.out.value(&age_value(&node, volume));
-        }
-        rows.push(age_row(&node, volume, now));
+        listing.push(&ScrubAgeRow { node: &node, volume, now_millis: now });
     }
-    if !context.out.json {
-        let head = ["NODE", "VOLUME", "SHARDS"].into_iter().chain(AGES).chain(["OLDEST SCRUB", "CORRUPT", "MODE"]);
-        context.out.say(table(&head.collect::<Vec<_>>(), &rows));
-    }
+    let head = ["NODE", "VOLUME", "SHARDS"].into_iter().chain(AGES).chain(["OLDEST SCRUB", "CORRUPT", "MODE"]);
+    listing.finish(&head.collect::<Vec<_>>());
     let away: Vec<&str> = view
         .nodes
         .iter()
@@ -145,30 +132,74 @@ async fn status(context: &Context) -> Result<(), Failure> {
     ))
 }
 
-fn age_value(node: &str, volume: &VolumeStatus) -> Value {
-    json!({
-        "node": node, "volume": volume.volume.to_string(), "shards": volume.shards, "age_buckets": AGES,
-        "scrub": json::scrub(&volume.scrub),
-    })
+struct ScrubStarted<'a> {
+    volumes: &'a BTreeMap<VolumeId, VolumeStatus>,
+    shards: u64,
 }
 
-fn age_row(node: &str, volume: &VolumeStatus, now_millis: u64) -> Vec<String> {
-    let scrub = &volume.scrub;
-    let mut row = vec![node.to_owned(), volume.volume.to_string()[..12].to_owned(), volume.shards.to_string()];
-    row.extend(scrub.histogram.iter().map(ToString::to_string));
-    row.push(scrub.oldest.map_or_else(|| "-".to_owned(), |oldest| ago(oldest.0, now_millis)));
-    row.push(scrub.damaged.to_string());
-    row.push(if scrub.hurried { "manual".to_owned() } else { "background".to_owned() });
-    row
+impl Report for ScrubStarted<'_> {
+    fn json(&self) -> Value {
+        json!({"scrubbing": self.volumes.keys().map(ToString::to_string).collect::<Vec<_>>(), "shards": self.shards})
+    }
+
+    fn text(&self) -> String {
+        format!(
+            "Started scrubbing {} on {}. Follow the progress with `pacsvault scrub status`.",
+            counted(self.shards, "shard"),
+            counted(self.volumes.len(), "volume")
+        )
+    }
+}
+
+struct VolumeScrubbed<'a> {
+    result: VolumeResult,
+    layout: &'a Layout,
+}
+
+impl Report for VolumeScrubbed<'_> {
+    fn json(&self) -> Value {
+        let VolumeResult { volume, verified, corrupt } = self.result;
+        json!({"volume": volume.to_string(), "verified": verified, "corrupt": corrupt})
+    }
+
+    fn text(&self) -> String {
+        let VolumeResult { volume, verified, corrupt } = self.result;
+        let name = volume_name(self.layout, volume);
+        format!("Scrubbed volume {name}: {} verified, {corrupt} corrupt", counted(verified, "shard"))
+    }
+}
+
+/// How long ago the shards of one volume were verified.
+struct ScrubAgeRow<'a> {
+    node: &'a str,
+    volume: &'a VolumeStatus,
+    now_millis: u64,
+}
+
+impl Row for ScrubAgeRow<'_> {
+    fn json(&self) -> Value {
+        let Self { node, volume, .. } = *self;
+        json!({
+            "node": node, "volume": volume.volume.to_string(), "shards": volume.shards, "age_buckets": AGES,
+            "scrub": json::scrub(&volume.scrub),
+        })
+    }
+
+    fn cells(&self) -> Vec<String> {
+        let Self { node, volume, now_millis } = *self;
+        let scrub = &volume.scrub;
+        let mut row = vec![node.to_owned(), volume.volume.to_string()[..12].to_owned(), volume.shards.to_string()];
+        row.extend(scrub.histogram.iter().map(ToString::to_string));
+        row.push(scrub.oldest.map_or_else(|| "-".to_owned(), |oldest| ago(oldest.0, now_millis)));
+        row.push(scrub.damaged.to_string());
+        row.push(if scrub.hurried { "manual".to_owned() } else { "background".to_owned() });
+        row
+    }
 }
 
 #[cfg(test)]
 mod tests {
-    use pacsvault_model::{
-        health::report::ScrubAge,
-        ids::{VolumeId, WallMillis},
-        layout::VolumeState,
-    };
+    use pacsvault_model::{health::report::ScrubAge, ids::WallMillis, layout::VolumeState};
 
     use super::*;
     use crate::resolve::cluster::tests::layout;
@@ -202,8 +233,9 @@ mod tests {
             capacity_bytes: 0,
             scrub,
         };
-        let row = age_row("east-1", &volume, 60 * 86_400_000);
+        let ages = ScrubAgeRow { node: "east-1", volume: &volume, now_millis: 60 * 86_400_000 };
+        let row = ages.cells();
         assert_eq!((row.len(), row[9].as_str(), row[10].as_str()), (13, "9", "60.0 d ago"));
-        assert_eq!(age_value("east-1", &volume)["scrub"]["age_histogram"][6], 9);
+        assert_eq!(ages.json()["scrub"]["age_histogram"][6], 9);
     }
 }

@@ -19,7 +19,7 @@ use serde_json::{Value, json};
 use crate::{
     context::Context,
     failure::Failure,
-    output::{Out, remark, show, time_text},
+    output::{Out, Report, remark, show, time_text},
     resolve::object::extent,
 };
 
@@ -102,11 +102,8 @@ async fn create(client: &Client, out: Out, args: Create) -> Result<(), Failure> 
     };
     let made = client.call(asked).await?;
     // Browsers send what follows # to nobody: it is in no log of a proxy, and in no Referer.
-    let (mut told, link) = (value(&made), format!("{}/share#{in_link}", args.gateway));
-    told["link"] = link.as_str().into();
+    let link = format!("{}/share#{in_link}", args.gateway);
     let code = code.map(|groups| groups.join(" "));
-    told["code"] = json!(code);
-    told["reports"] = json!(reports);
     if !out.json {
         let (may, until) = (if made.download { "view and download" } else { "view" }, time_text(made.until_millis));
         remark(format!(
@@ -117,18 +114,13 @@ async fn create(client: &Client, out: Out, args: Create) -> Result<(), Failure> 
             "Copy the link now; it cannot be displayed again. To revoke it, run `pacsvault share revoke {}`.",
             made.id
         ));
-        for series in reports {
+        for series in &reports {
             remark(format!(
                 "warning: the shared series {series} contains a report; use --series to share only selected series"
             ));
         }
     }
-    out.either(&told, || {
-        code.map_or_else(
-            || link.clone(),
-            |code| format!("{link}\nAccess code (send it separately from the link): {code}"),
-        )
-    });
+    out.print(&ShareCreated { share: made, link, code, reports });
     Ok(())
 }
 
@@ -149,9 +141,48 @@ async fn revoke(client: &Client, out: Out, ids: &[String], study: Option<Uid>) -
     }
     for one in shares {
         client.governance().execute(&[Govern::Unshare(extent(client, &one.scope)?, one.id.clone()).into()]).await?;
-        out.either(&json!({"id": one.id, "study": one.scope, "done": true}), || {
-            format!("Revoked share link {} (study {}, recipient {}).", one.id, one.scope, one.recipient)
-        });
+        out.print(&ShareRevoked { share: one });
     }
     Ok(())
+}
+
+struct ShareCreated {
+    share: v1::ShareSummary,
+    link: String,
+    /// The access code, if the link requires one.
+    code: Option<String>,
+    /// The shared series that contain a report.
+    reports: BTreeSet<String>,
+}
+
+impl Report for ShareCreated {
+    fn json(&self) -> Value {
+        let mut fields = value(&self.share);
+        fields["link"] = json!(self.link);
+        fields["code"] = json!(self.code);
+        fields["reports"] = json!(self.reports);
+        fields
+    }
+
+    fn text(&self) -> String {
+        match &self.code {
+            Some(code) => format!("{}\nAccess code (send it separately from the link): {code}", self.link),
+            None => self.link.clone(),
+        }
+    }
+}
+
+struct ShareRevoked {
+    share: v1::ShareSummary,
+}
+
+impl Report for ShareRevoked {
+    fn json(&self) -> Value {
+        json!({"id": self.share.id, "study": self.share.scope, "done": true})
+    }
+
+    fn text(&self) -> String {
+        let share = &self.share;
+        format!("Revoked share link {} (study {}, recipient {}).", share.id, share.scope, share.recipient)
+    }
 }

@@ -18,12 +18,13 @@ use pacsvault_view::{
     text::{labeled, node_state, volume_state},
     way_back,
 };
+use serde_json::Value;
 
 use super::shared::health;
 use crate::{
     context::Context,
     failure::{Exit, Failure},
-    output::{counted, size_text, table},
+    output::{Report, counted, size_text, table},
 };
 
 /// Shows it once, or again and again.
@@ -34,7 +35,7 @@ pub async fn run(context: &Context, args: Status) -> Result<(), Failure> {
         if let Some(denial) = look.health.as_ref().err().filter(|fault| fault.is_denial()) {
             return Err(denial.clone().into());
         }
-        show(context, &look);
+        context.out.print(&ClusterStatus { look: &look, now_millis: wall_now().0 });
         return judge(&look.view);
     }
     let clear = !context.out.json && std::io::stdout().is_terminal();
@@ -45,7 +46,7 @@ pub async fn run(context: &Context, args: Status) -> Result<(), Failure> {
         if clear {
             context.out.clear();
         }
-        show(context, &look);
+        context.out.print(&ClusterStatus { look: &look, now_millis: wall_now().0 });
         if let (false, Err(failure)) = (context.out.json, judge(&look.view)) {
             context.out.say(failure.to_string());
         }
@@ -119,62 +120,66 @@ fn warning_words(view: &ClusterView) -> Vec<String> {
     lines
 }
 
-fn show(context: &Context, look: &Look) {
-    if context.out.json {
-        context.out.value(&json::status(look));
-    } else {
-        context.out.say(words(look, wall_now().0));
-    }
+struct ClusterStatus<'a> {
+    look: &'a Look,
+    now_millis: u64,
 }
 
-fn words(look: &Look, now_millis: u64) -> String {
-    let view = &look.view;
-    let layout = view.layout.as_deref().ok();
-    let up = view.nodes.iter().filter(|node| node.answer.is_ok()).count();
-    let leader = view.leader.as_ref().map_or_else(|| "none".to_owned(), ToString::to_string);
-    let mut lines = vec!["cluster:".to_owned()];
-    lines.extend(labeled("id", [view.cluster.to_string()]));
-    lines.extend(labeled("health", health_summary(look)));
-    lines.extend(labeled("nodes", [format!("{up} of {} up", view.nodes.len())]));
-    lines.extend(labeled("leader", [leader]));
-    lines.extend(labeled("upgrade", layout.and_then(version_words)));
-    lines.extend(labeled("maintenance", look.health.iter().filter_map(|it| health::lease_words(it, layout))));
-
-    lines.push("\ndata:".to_owned());
-    if let Some(layout) = layout {
-        let describe = |it: &Profile| {
-            let default = if it.name == layout.default_profile { " (default)" } else { "" };
-            format!("{}{default}: erasure code {}, durability target: {}", it.name, it.code, it.durability_target)
-        };
-        lines.extend(labeled("profiles", layout.profiles.values().map(describe)));
+impl Report for ClusterStatus<'_> {
+    fn json(&self) -> Value {
+        json::status(self.look)
     }
-    match &look.health {
-        Ok(health) => {
-            lines.extend(health::protection_words(health));
-            lines.extend(health::work_words(health));
+
+    fn text(&self) -> String {
+        let Self { look, now_millis } = *self;
+        let view = &look.view;
+        let layout = view.layout.as_deref().ok();
+        let up = view.nodes.iter().filter(|node| node.answer.is_ok()).count();
+        let leader = view.leader.as_ref().map_or_else(|| "none".to_owned(), ToString::to_string);
+        let mut lines = vec!["cluster:".to_owned()];
+        lines.extend(labeled("id", [view.cluster.to_string()]));
+        lines.extend(labeled("health", health_summary(look)));
+        lines.extend(labeled("nodes", [format!("{up} of {} up", view.nodes.len())]));
+        lines.extend(labeled("leader", [leader]));
+        lines.extend(labeled("upgrade", layout.and_then(version_words)));
+        lines.extend(labeled("maintenance", look.health.iter().filter_map(|it| health::lease_words(it, layout))));
+
+        lines.push("\ndata:".to_owned());
+        if let Some(layout) = layout {
+            let describe = |it: &Profile| {
+                let default = if it.name == layout.default_profile { " (default)" } else { "" };
+                format!("{}{default}: erasure code {}, durability target: {}", it.name, it.code, it.durability_target)
+            };
+            lines.extend(labeled("profiles", layout.profiles.values().map(describe)));
         }
-        Err(fault) => lines.extend(labeled("durability", [format!("unknown: {fault}")])),
-    }
-    if let Some(backups) = &look.way_back {
-        lines.push("\nbackups:".to_owned());
-        lines.extend(way_back::words(backups));
-    }
-    lines.extend(warning_words(view));
+        match &look.health {
+            Ok(health) => {
+                lines.extend(health::protection_words(health));
+                lines.extend(health::work_words(health));
+            }
+            Err(fault) => lines.extend(labeled("durability", [format!("unknown: {fault}")])),
+        }
+        if let Some(backups) = &look.way_back {
+            lines.push("\nbackups:".to_owned());
+            lines.extend(way_back::words(backups));
+        }
+        lines.extend(warning_words(view));
 
-    let rows: Vec<Vec<String>> = view.nodes.iter().map(|node| row(node, layout)).collect();
-    lines.push(String::new());
-    lines.push(table(
-        &["NODE", "SITE", "STATE", "ROLE", "APPLIED", "VOLUMES", "SHARDS", "USED", "FREE", "ADDRESS"],
-        &rows,
-    ));
-    lines.extend(view.nodes.iter().flat_map(troubles));
-    if let (Ok(health), Some(layout)) = (&look.health, layout)
-        && !health.volumes.is_empty()
-    {
+        let rows: Vec<Vec<String>> = view.nodes.iter().map(|node| row(node, layout)).collect();
         lines.push(String::new());
-        lines.push(health::volumes_words(health, layout, now_millis));
+        lines.push(table(
+            &["NODE", "SITE", "STATE", "ROLE", "APPLIED", "VOLUMES", "SHARDS", "USED", "FREE", "ADDRESS"],
+            &rows,
+        ));
+        lines.extend(view.nodes.iter().flat_map(troubles));
+        if let (Ok(health), Some(layout)) = (&look.health, layout)
+            && !health.volumes.is_empty()
+        {
+            lines.push(String::new());
+            lines.push(health::volumes_words(health, layout, now_millis));
+        }
+        lines.join("\n")
     }
-    lines.join("\n")
 }
 
 /// Returns the overall state, followed by one line for each problem. `ERROR` means that the cluster is unreachable,
@@ -364,9 +369,13 @@ mod tests {
         }
     }
 
+    fn status_text(look: &Look, now_millis: u64) -> String {
+        ClusterStatus { look, now_millis }.text()
+    }
+
     #[test]
     fn one_screen_has_protection_work_nodes_and_volumes() {
-        let text = words(&look_at(Ok(health())), 86_400_000);
+        let text = status_text(&look_at(Ok(health())), 86_400_000);
         for word in ["0 of 3 up", "DEGRADED", "in progress", "unreachable (suspect)", "OLDEST SCRUB", "1.0 d ago"] {
             assert!(text.contains(word), "{word}: {text}");
         }
@@ -399,10 +408,10 @@ mod tests {
         let node = &mut look.view.nodes[0];
         let mut status = status_of(node, cluster);
         node.answer = Ok(Box::new(status.clone()));
-        assert!(!words(&look, 0).contains("PACSVAULT_INJECT"));
+        assert!(!status_text(&look, 0).contains("PACSVAULT_INJECT"));
         status.binary_version.push_str(FAULTS_SUFFIX);
         look.view.nodes[0].answer = Ok(Box::new(status));
-        let text = words(&look, 0);
+        let text = status_text(&look, 0);
         assert!(!text.contains("warnings:"));
         assert!(text.contains("fault injection is enabled (PACSVAULT_INJECT)"), "{text}");
     }
@@ -419,21 +428,21 @@ mod tests {
         let warning = Warning::new(ErrorCode::ClockSkew, "its clock is a year ahead", "set it");
         look.view.nodes[1].answer.as_mut().expect("it answers").warnings.push(warning);
         assert!(judge(&look.view).is_err_and(|failure| failure.to_string().contains("PV-ACTIVE-WARNINGS")));
-        assert!(words(&look, 0).contains("its clock is a year ahead [PV-CLOCK-SKEW]\n    action: set it"));
+        assert!(status_text(&look, 0).contains("its clock is a year ahead [PV-CLOCK-SKEW]\n    action: set it"));
         assert_eq!(json::status(&look)["warnings"][0]["code"], "PV-CLOCK-SKEW");
         // Of one volume on each node: only who sees all of them sees that they have something in common.
         for node in &mut look.view.nodes {
             let warning = Warning::new(ErrorCode::VolumeFenced, "a volume is fenced", "see to it");
             node.answer.as_mut().expect("it answers").warnings.push(warning);
         }
-        assert!(words(&look, 0).contains("volumes are fenced; look for a common cause"));
+        assert!(status_text(&look, 0).contains("volumes are fenced; look for a common cause"));
     }
 
     #[test]
     fn a_leader_that_does_not_tell_hides_nothing_else() {
         let fault = RequestError::new(Class::Retry, ErrorCode::NoLeader, "no leader");
         let look = look_at(Err(fault));
-        assert!(words(&look, 0).contains("durability:  unknown: no leader"));
+        assert!(status_text(&look, 0).contains("durability:  unknown: no leader"));
         let value = json::status(&look);
         assert_eq!((&value["health"], &value["health_error"]["code"]), (&Value::Null, &json!(ErrorCode::NoLeader)));
     }

@@ -23,7 +23,7 @@ use super::{
 use crate::{
     context::Context,
     failure::Failure,
-    output::{Out, done, dry_run, remark, show, size_text, span_text, time_text},
+    output::{Listing, Out, Report, Row, done, dry_run, remark, size_text, span_text, time_text},
 };
 
 /// Pause between two looks at a study that is waited for, and looks after which the reason of waiting is asked for.
@@ -41,8 +41,15 @@ pub async fn run(context: &Context, command: Tier) -> Result<(), Failure> {
             for study in named(studies) {
                 all.push(standing(&client, &study).await?);
             }
-            let fields = ["study", "state", "since", "last_used", "hot_profile", "stored", "saved"];
-            show(out, &fields, all.iter().map(|one| if out.json { value(one) } else { with_sizes(one) }));
+            let mut listing = Listing::new(out);
+            for status in &all {
+                listing.push(&StudyTier::new(status));
+            }
+            if listing.is_empty() && !out.json {
+                remark("No entries found.");
+            } else {
+                listing.finish(&["STUDY", "STATE", "SINCE", "LAST USED", "HOT PROFILE", "STORED", "SAVED"]);
+            }
             Ok(())
         }
         Tier::Enable { after, profile, yes } => {
@@ -58,9 +65,7 @@ pub async fn run(context: &Context, command: Tier) -> Result<(), Failure> {
             let mut all = not_hot(&client).await?;
             all.retain(|one| record(one).state() != TierState::Recalling);
             let more: u64 = all.iter().map(|one| saved(record(one).bytes.unwrap_or_default())).sum();
-            out.either(&json!({"studies": all.len(), "additional_bytes": more}), || {
-                format!("Studies to recall: {}. Additional disk space required: {}.", all.len(), size_text(more))
-            });
+            out.print(&RecallPlan { studies: all.len(), additional_bytes: more });
             let studies = Vec::from_iter(all.iter().filter_map(|one| one.scope.parse().ok()));
             if yes { send(out, &client, &studies, Step::Recall, wait).await } else { dry_run(out) }
         }
@@ -77,23 +82,7 @@ fn saved(bytes: v1::TierBytes) -> u64 {
 
 /// The tier of a study, as JSON.
 pub fn value(standing: &v1::RetentionStatus) -> Value {
-    let it = record(standing);
-    let (time, name) =
-        (|millis| (millis > 0).then(|| time_text(millis)), |name: &str| (!name.is_empty()).then(|| name.to_owned()));
-    json!({
-        "study": standing.scope.split_once('/').map(|(_, study)| study), "state": word(it.state()),
-        "since": time(it.since_millis), "last_used": time(it.used_millis),
-        "hot_profile": name(&it.hot_profile), "pinned_profile": name(&standing.pinned_profile),
-        "content_bytes": it.bytes.map(|bytes| bytes.content_bytes), "stored_bytes": it.bytes.map(|bytes| bytes.stored_bytes),
-        "saved_bytes": it.bytes.map(saved),
-    })
-}
-
-fn with_sizes(standing: &v1::RetentionStatus) -> Value {
-    let (mut row, bytes) = (value(standing), record(standing).bytes);
-    row["stored"] = json!(bytes.map(|bytes| size_text(bytes.stored_bytes)));
-    row["saved"] = json!(bytes.map(|bytes| size_text(saved(bytes))));
-    row
+    StudyTier::new(standing).json()
 }
 
 /// The same in a line.
@@ -139,26 +128,14 @@ async fn summary(out: Out, client: &Client) -> Result<(), Failure> {
     let profile = own.cold_profile.unwrap_or(client.layout().await?.default_profile.to_string());
     let sums = overview.tier.unwrap_or_default();
     let bytes = sums.bytes.unwrap_or_default();
-    let value = json!({
-        "tenant": tenant, "after_s": own.cold_after_s, "profile": profile,
-        "cooling": sums.cooling, "cold": sums.cold, "recalling": sums.recalling,
-        "content_bytes": bytes.content_bytes, "stored_bytes": bytes.stored_bytes, "saved_bytes": saved(bytes),
-    });
-    out.either(&value, || {
-        let rule = match own.cold_after_s {
-            Some(after_s) => format!(
-                "studies move to the cold tier after {} without a read or write (profile {profile})",
-                span_text(after_s.into())
-            ),
-            None => "automatic tiering is disabled; enable it with `pacsvault tier enable --after 180d`".to_owned(),
-        };
-        let [content, stored, hot, saved] =
-            [bytes.content_bytes, bytes.stored_bytes, bytes.hot_bytes, saved(bytes)].map(size_text);
-        format!(
-            "Tenant {tenant}: {rule}\nStudies: {} cold, {} cooling, {} recalling\nCold data: {content}, using \
-             {stored} of disk space instead of {hot} ({saved} saved)",
-            sums.cold, sums.cooling, sums.recalling
-        )
+    out.print(&TierSummary {
+        tenant,
+        after_s: own.cold_after_s,
+        profile: &profile,
+        cooling: sums.cooling,
+        cold: sums.cold,
+        recalling: sums.recalling,
+        bytes,
     });
     Ok(())
 }
@@ -172,19 +149,8 @@ fn compare(out: Out, layout: &Layout, cold: Option<&ProfileName>) -> Result<(), 
         })
     };
     let (usual, cold) = (find(&layout.default_profile)?, find(cold.unwrap_or(&layout.default_profile))?);
-    let factor = |it: &Profile| it.code.total() as f64 / it.code.data() as f64;
-    let line = |it: &Profile| {
-        format!(
-            "{} ({}), storage overhead {:.2}x, durability target: {}",
-            it.name,
-            it.code,
-            factor(it),
-            it.durability_target
-        )
-    };
     let is_cheaper = cold.code.is_cheaper_than(usual.code);
-    let value = json!({"default_storage_overhead": factor(usual), "cold_storage_overhead": factor(cold), "cheaper": is_cheaper});
-    out.either(&value, || format!("Default profile: {}\nCold profile:    {}\n", line(usual), line(cold)));
+    out.print(&ProfileComparison { default: usual, cold, is_cheaper });
     if !is_cheaper {
         remark(format!(
             "note: profile {} does not use less space than the default profile. Studies in the default profile will \
@@ -271,4 +237,145 @@ async fn send(out: Out, client: &Client, studies: &[Extent], step: Step, wait: b
     }
     bar.finish_and_clear();
     done(out, format!("The studies are now {}.", word(end)))
+}
+
+/// The tier of one study.
+struct StudyTier<'a> {
+    study: Option<&'a str>,
+    state: TierState,
+    since: Option<String>,
+    last_used: Option<String>,
+    hot_profile: Option<String>,
+    pinned_profile: Option<String>,
+    bytes: Option<v1::TierBytes>,
+}
+
+impl<'a> StudyTier<'a> {
+    fn new(status: &'a v1::RetentionStatus) -> Self {
+        let record = record(status);
+        let time = |millis| (millis > 0).then(|| time_text(millis));
+        let name = |name: &str| (!name.is_empty()).then(|| name.to_owned());
+        Self {
+            study: status.scope.split_once('/').map(|(_, study)| study),
+            state: record.state(),
+            since: time(record.since_millis),
+            last_used: time(record.used_millis),
+            hot_profile: name(&record.hot_profile),
+            pinned_profile: name(&status.pinned_profile),
+            bytes: record.bytes,
+        }
+    }
+}
+
+impl Row for StudyTier<'_> {
+    fn json(&self) -> Value {
+        json!({
+            "study": self.study, "state": word(self.state), "since": self.since, "last_used": self.last_used,
+            "hot_profile": self.hot_profile, "pinned_profile": self.pinned_profile,
+            "content_bytes": self.bytes.map(|bytes| bytes.content_bytes),
+            "stored_bytes": self.bytes.map(|bytes| bytes.stored_bytes), "saved_bytes": self.bytes.map(saved),
+        })
+    }
+
+    fn cells(&self) -> Vec<String> {
+        vec![
+            self.study.unwrap_or_default().to_owned(),
+            word(self.state).to_owned(),
+            self.since.clone().unwrap_or_default(),
+            self.last_used.clone().unwrap_or_default(),
+            self.hot_profile.clone().unwrap_or_default(),
+            self.bytes.map(|bytes| size_text(bytes.stored_bytes)).unwrap_or_default(),
+            self.bytes.map(|bytes| size_text(saved(bytes))).unwrap_or_default(),
+        ]
+    }
+}
+
+/// The tiering rule of a tenant and the number of studies in each state.
+struct TierSummary<'a> {
+    tenant: &'a str,
+    after_s: Option<u32>,
+    profile: &'a str,
+    cooling: u64,
+    cold: u64,
+    recalling: u64,
+    bytes: v1::TierBytes,
+}
+
+impl Report for TierSummary<'_> {
+    fn json(&self) -> Value {
+        let Self { tenant, after_s, profile, cooling, cold, recalling, bytes } = *self;
+        json!({
+            "tenant": tenant, "after_s": after_s, "profile": profile,
+            "cooling": cooling, "cold": cold, "recalling": recalling,
+            "content_bytes": bytes.content_bytes, "stored_bytes": bytes.stored_bytes, "saved_bytes": saved(bytes),
+        })
+    }
+
+    fn text(&self) -> String {
+        let Self { tenant, after_s, profile, cooling, cold, recalling, bytes } = *self;
+        let rule = match after_s {
+            Some(after_s) => format!(
+                "studies move to the cold tier after {} without a read or write (profile {profile})",
+                span_text(after_s.into())
+            ),
+            None => "automatic tiering is disabled; enable it with `pacsvault tier enable --after 180d`".to_owned(),
+        };
+        let [content, stored, hot, saved] =
+            [bytes.content_bytes, bytes.stored_bytes, bytes.hot_bytes, saved(bytes)].map(size_text);
+        format!(
+            "Tenant {tenant}: {rule}\nStudies: {cold} cold, {cooling} cooling, {recalling} recalling\n\
+             Cold data: {content}, using {stored} of disk space instead of {hot} ({saved} saved)"
+        )
+    }
+}
+
+struct RecallPlan {
+    studies: usize,
+    additional_bytes: u64,
+}
+
+impl Report for RecallPlan {
+    fn json(&self) -> Value {
+        json!({"studies": self.studies, "additional_bytes": self.additional_bytes})
+    }
+
+    fn text(&self) -> String {
+        format!(
+            "Studies to recall: {}. Additional disk space required: {}.",
+            self.studies,
+            size_text(self.additional_bytes)
+        )
+    }
+}
+
+struct ProfileComparison<'a> {
+    default: &'a Profile,
+    cold: &'a Profile,
+    is_cheaper: bool,
+}
+
+impl Report for ProfileComparison<'_> {
+    fn json(&self) -> Value {
+        json!({
+            "default_storage_overhead": storage_overhead(self.default),
+            "cold_storage_overhead": storage_overhead(self.cold), "cheaper": self.is_cheaper,
+        })
+    }
+
+    fn text(&self) -> String {
+        let line = |it: &Profile| {
+            format!(
+                "{} ({}), storage overhead {:.2}x, durability target: {}",
+                it.name,
+                it.code,
+                storage_overhead(it),
+                it.durability_target
+            )
+        };
+        format!("Default profile: {}\nCold profile:    {}\n", line(self.default), line(self.cold))
+    }
+}
+
+fn storage_overhead(profile: &Profile) -> f64 {
+    profile.code.total() as f64 / profile.code.data() as f64
 }

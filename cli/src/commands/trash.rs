@@ -7,7 +7,7 @@ use pacsvault_model::{
     ids::Extent,
     wire::v1,
 };
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::{
     policy,
@@ -19,7 +19,7 @@ use super::{
 use crate::{
     context::Context,
     failure::Failure,
-    output::{counted, done, dry_run, show, size_text, span_text, time_text},
+    output::{Report, counted, done, dry_run, show, size_text, span_text, time_text},
     resolve::object::extent,
 };
 
@@ -57,25 +57,11 @@ pub async fn run(context: &Context, command: Trash) -> Result<(), Failure> {
     match command {
         Trash::List => {
             trashed(context, &client, None).await?;
-            let v1::GetOverviewResponse {
-                trash_bytes,
-                max_trash_bytes: trash_bytes_max,
-                trash_retention_s: window_s,
-                ..
-            } = client.governance().overview().await?;
-            let value =
-                json!({"summary": {"bytes": trash_bytes, "max_bytes": trash_bytes_max, "retention_s": window_s}});
-            let bound = if trash_bytes_max == 0 {
-                "no size limit".to_owned()
-            } else {
-                format!("limit {}", size_text(trash_bytes_max))
-            };
-            out.either(&value, || {
-                format!(
-                    "\nThe trash contains {} ({bound}). Deleted data remains restorable for {}.",
-                    size_text(trash_bytes),
-                    span_text(window_s)
-                )
+            let overview = client.governance().overview().await?;
+            out.print(&TrashUsage {
+                size_bytes: overview.trash_bytes,
+                max_bytes: overview.max_trash_bytes,
+                retention_s: overview.trash_retention_s,
             });
             Ok(())
         }
@@ -119,5 +105,31 @@ pub async fn run(context: &Context, command: Trash) -> Result<(), Failure> {
             client.governance().execute(&[Govern::Resume(client.config().tenant.clone()).into()]).await?;
             done(out, format!("Deletions in tenant {} {state}", client.config().tenant))
         }
+    }
+}
+
+struct TrashUsage {
+    size_bytes: u64,
+    /// The size limit, or 0 if there is none.
+    max_bytes: u64,
+    retention_s: u64,
+}
+
+impl Report for TrashUsage {
+    fn json(&self) -> Value {
+        json!({"summary": {"bytes": self.size_bytes, "max_bytes": self.max_bytes, "retention_s": self.retention_s}})
+    }
+
+    fn text(&self) -> String {
+        let limit = if self.max_bytes == 0 {
+            "no size limit".to_owned()
+        } else {
+            format!("limit {}", size_text(self.max_bytes))
+        };
+        format!(
+            "\nThe trash contains {} ({limit}). Deleted data remains restorable for {}.",
+            size_text(self.size_bytes),
+            span_text(self.retention_s)
+        )
     }
 }

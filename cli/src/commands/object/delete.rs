@@ -3,13 +3,13 @@
 use pacsvault_cli_args::Rm;
 use pacsvault_model::ids::{ObjectKey, VersionNumber};
 use pacsvault_ports::peer::{Class, ErrorCode};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::{
     commands::shared::destructive::request_deletion,
     context::Context,
     failure::Failure,
-    output::{counted, remark},
+    output::{Report, counted},
     resolve::object::{all_of, named},
 };
 
@@ -41,23 +41,44 @@ pub async fn run(context: &Context, args: Rm) -> Result<(), Failure> {
             if unknown { failure.hint("run the same command again; repeating a deletion is safe") } else { failure }
         })?;
         deleted += versions.len() as u64;
-        let numbers: Vec<u32> = versions.iter().map(|version| version.0).collect();
-        let value = json!({"key": key.to_string(), "versions": numbers});
-        context.out.either(&value, || {
-            if numbers.is_empty() {
-                return format!("{key} was already deleted");
-            }
-            let list: Vec<String> = numbers.iter().map(|number| format!("v{number}")).collect();
-            format!("Deleted {key} {}", list.join(" "))
-        });
+        context.out.print(&ObjectDeleted { key, versions: &versions });
     }
-    if context.out.json {
-        context.out.value(&json!({"summary": {"versions": deleted}}));
-    } else {
-        remark(
-            "note: run `pacsvault trash list` to see how long deleted data remains restorable; it uses disk space \
-             until it is purged",
-        );
-    }
+    context.out.print_notice(&DeletionSummary { versions: deleted });
     Ok(())
+}
+
+struct ObjectDeleted<'a> {
+    key: &'a ObjectKey,
+    versions: &'a [VersionNumber],
+}
+
+impl Report for ObjectDeleted<'_> {
+    fn json(&self) -> Value {
+        let numbers: Vec<u32> = self.versions.iter().map(|version| version.0).collect();
+        json!({"key": self.key.to_string(), "versions": numbers})
+    }
+
+    fn text(&self) -> String {
+        if self.versions.is_empty() {
+            return format!("{} was already deleted", self.key);
+        }
+        let list: Vec<String> = self.versions.iter().map(|version| format!("v{}", version.0)).collect();
+        format!("Deleted {} {}", self.key, list.join(" "))
+    }
+}
+
+struct DeletionSummary {
+    versions: u64,
+}
+
+impl Report for DeletionSummary {
+    fn json(&self) -> Value {
+        json!({"summary": {"versions": self.versions}})
+    }
+
+    fn text(&self) -> String {
+        "note: run `pacsvault trash list` to see how long deleted data remains restorable; it uses disk space until \
+         it is purged"
+            .to_owned()
+    }
 }

@@ -18,13 +18,13 @@ use pacsvault_model::{
 use pacsvault_ports::peer::ErrorCode;
 use pacsvault_transfer::download::{Download, Range, Summary, Target, find, query, to_file};
 use pacsvault_view::buckets::is_marker;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::transfer::TransferBar;
 use crate::{
     context::Context,
     failure::Failure,
-    output::{counted, path_text, remark, size_text},
+    output::{Report, counted, path_text, remark, size_text},
     resolve::object::{all_of, named},
 };
 
@@ -71,9 +71,9 @@ async fn one(context: &Context, client: &Client, args: &Get, key: ObjectKey) -> 
     let bar = TransferBar(context.out.bytes_bar(sealed.commit.size_bytes));
     let (path, bytes) = to_file(client, &sealed, args.range, &target, &bar).await?;
     bar.0.finish_and_clear();
-    print_saved(context, &sealed, &path, bytes);
+    context.out.print(&FileSaved { version: &sealed, path: &path, size_bytes: bytes });
     if context.out.json {
-        context.out.value(&summary_value(&Summary { files: 1, bytes, elapsed: began.elapsed(), ..Summary::default() }));
+        context.out.print(&Summary { files: 1, bytes, elapsed: began.elapsed(), ..Summary::default() });
     }
     Ok(())
 }
@@ -87,16 +87,13 @@ async fn many(context: &Context, client: &Client, args: &Get, found: Vec<Committ
     let bar = TransferBar(context.out.bytes_bar(download.size_bytes()));
     let report = |version: &CommittedVersion, path: &Path, result| {
         bar.0.suspend(|| match result {
-            Ok(size_bytes) => print_saved(context, version, path, size_bytes),
-            Err(error) => print_failure(context, version, path, &Failure::from(error)),
+            Ok(size_bytes) => context.out.print(&FileSaved { version, path, size_bytes }),
+            Err(error) => context.out.print_notice(&DownloadFailure { version, path, failure: Failure::from(error) }),
         });
     };
     let summary = download.run(client, out, args.jobs, &bar, report).await;
     bar.0.finish_and_clear();
-    context.out.either(&summary_value(&summary), || {
-        let (files, bytes) = (counted(summary.files, "file"), size_text(summary.bytes));
-        format!("Retrieved {files} ({bytes}) in {:.1} s", summary.elapsed.as_secs_f64())
-    });
+    context.out.print(&summary);
     if summary.markers > 0 && !context.out.json {
         remark(format!(
             "note: skipped {} whose current version is a delete marker",
@@ -137,28 +134,54 @@ async fn to_stdout(client: &Client, sealed: &CommittedVersion, range: Option<Ran
     Ok(())
 }
 
-fn print_saved(context: &Context, sealed: &CommittedVersion, path: &Path, bytes: u64) {
-    let (key, digest) = (sealed.key().to_string(), sealed.digest().map(|digest| digest.to_string()));
-    let value = json!({"key": key, "path": path_text(path), "size_bytes": bytes, "digest": digest, "version": sealed.version.0});
-    context
-        .out
-        .either(&value, || format!("Saved {} from {key} v{} ({})", path_text(path), sealed.version, size_text(bytes)));
+struct FileSaved<'a> {
+    version: &'a CommittedVersion,
+    path: &'a Path,
+    size_bytes: u64,
 }
 
-fn print_failure(context: &Context, version: &CommittedVersion, path: &Path, failure: &Failure) {
-    let key = version.key().to_string();
-    if context.out.json {
-        let error = json!({"code": failure.code, "message": failure.message, "hint": failure.hint});
-        context.out.value(&json!({"key": key, "path": path_text(path), "error": error}));
-    } else {
-        remark(format!("{key}: {failure}"));
+impl Report for FileSaved<'_> {
+    fn json(&self) -> Value {
+        json!({
+            "key": self.version.key().to_string(), "path": path_text(self.path), "size_bytes": self.size_bytes,
+            "digest": self.version.digest().map(|digest| digest.to_string()), "version": self.version.version.0,
+        })
+    }
+
+    fn text(&self) -> String {
+        let Self { version, path, size_bytes } = *self;
+        format!("Saved {} from {} v{} ({})", path_text(path), version.key(), version.version, size_text(size_bytes))
     }
 }
 
-fn summary_value(summary: &Summary) -> serde_json::Value {
-    let Summary { files, bytes, failed, older, markers, elapsed } = summary;
-    json!({"summary": {
-        "files": files, "bytes": bytes, "seconds": elapsed.as_secs_f64(), "failed": failed,
-        "older_versions_skipped": older, "delete_markers": markers,
-    }})
+struct DownloadFailure<'a> {
+    version: &'a CommittedVersion,
+    path: &'a Path,
+    failure: Failure,
+}
+
+impl Report for DownloadFailure<'_> {
+    fn json(&self) -> Value {
+        let error = json!({"code": self.failure.code, "message": self.failure.message, "hint": self.failure.hint});
+        json!({"key": self.version.key().to_string(), "path": path_text(self.path), "error": error})
+    }
+
+    fn text(&self) -> String {
+        format!("{}: {}", self.version.key(), self.failure)
+    }
+}
+
+impl Report for Summary {
+    fn json(&self) -> Value {
+        let Self { files, bytes, failed, older, markers, elapsed } = self;
+        json!({"summary": {
+            "files": files, "bytes": bytes, "seconds": elapsed.as_secs_f64(), "failed": failed,
+            "older_versions_skipped": older, "delete_markers": markers,
+        }})
+    }
+
+    fn text(&self) -> String {
+        let files = counted(self.files, "file");
+        format!("Retrieved {files} ({}) in {:.1} s", size_text(self.bytes), self.elapsed.as_secs_f64())
+    }
 }

@@ -5,13 +5,13 @@ use std::path::Path;
 use pacsvault_model::ids::Collection;
 use pacsvault_ports::peer::ErrorCode;
 use pacsvault_transfer::upload::{Options, Outcome, Stored, Summary, Upload};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::transfer::TransferBar;
 use crate::{
     context::Context,
     failure::{Exit, Failure},
-    output::{Out, counted, failures, path_text, remark, size_text},
+    output::{Out, Report, counted, failures, path_text, remark, size_text},
 };
 
 pub async fn run(context: &Context, options: Options) -> Result<(), Failure> {
@@ -21,60 +21,25 @@ pub async fn run(context: &Context, options: Options) -> Result<(), Failure> {
     let bar = TransferBar(out.bytes_bar(upload.size_bytes()));
     let summary = upload.run(&client, &bar, |path, outcome| bar.0.suspend(|| print_outcome(out, path, outcome))).await;
     bar.0.finish_and_clear();
-    print_summary(out, &summary?)
+    let summary = summary?;
+    out.print(&summary);
+    check_complete(&summary)
 }
 
 fn print_outcome(out: Out, path: &Path, outcome: Outcome) {
     match outcome {
         Outcome::Stored(stored) => print_stored(out, path, *stored),
-        Outcome::Skipped(reason) => print_skipped(out, path, &reason),
-        Outcome::Failed(error) => print_failure(out, path, &error.into()),
-    }
-}
-
-fn print_skipped(out: Out, path: &Path, why: &str) {
-    if out.json {
-        out.value(&json!({"path": path_text(path), "skipped": why}));
-    } else {
-        remark(format!("Skipped {}: {why}", path_text(path)));
-    }
-}
-
-fn print_failure(out: Out, path: &Path, failure: &Failure) {
-    let unknown = failure.exit == Exit::Unknown;
-    if out.json {
-        let error = json!({
-            "code": failure.code, "message": failure.message, "hint": failure.hint, "outcome_unknown": unknown,
-        });
-        out.value(&json!({"path": path_text(path), "error": error}));
-    } else {
-        remark(format!("{}: {failure}", path_text(path)));
+        Outcome::Skipped(reason) => out.print_notice(&FileSkipped { path, reason: &reason }),
+        Outcome::Failed(error) => out.print_notice(&UploadFailure { path, failure: error.into() }),
     }
 }
 
 fn print_stored(out: Out, path: &Path, stored: Stored) {
-    let Stored { output: acked, receipt_file: kept, supersedes, patient_mismatch: another_patient, notes } = stored;
-    let receipt = &acked.receipt;
-    let survives = failures(&receipt.durability);
-    let value = json!({
-        "path": path_text(path), "key": receipt.key.to_string(), "version": receipt.version.0, "size_bytes": receipt.size_bytes,
-        "digest": receipt.digest.to_string(), "degraded": receipt.degraded, "survives": survives,
-        "durability_target": receipt.durability_target.to_string(), "receipt": kept.as_ref().ok().and_then(|kept| Some(path_text(kept.as_deref()?))),
-        "created": acked.created, "attempts": acked.attempts, "supersedes": supersedes.map(|version| version.0),
-        "patient_mismatch": another_patient, "notes": notes,
-    });
-    out.either(&value, || {
-        let again = if acked.created { "" } else { " (already stored)" };
-        let degraded = if receipt.degraded {
-            format!("  DEGRADED: below the durability target ({}) until repair completes", receipt.durability_target)
-        } else {
-            String::new()
-        };
-        let (key, version, size) = (&receipt.key, receipt.version, size_text(receipt.size_bytes));
-        format!("{key} v{version}, {size}, failures tolerated: {}{again}{degraded}", survives.join("; "))
-    });
+    out.print(&FileStored::new(path, &stored));
+    let Stored { output, receipt_file, supersedes, patient_mismatch, notes } = stored;
+    let receipt = &output.receipt;
     let path = path_text(path);
-    if let Err(error) = kept {
+    if let Err(error) = receipt_file {
         let failure = Failure::from(error);
         remark(format!("{path} was stored, but its receipt was not saved: {failure}"));
     }
@@ -92,7 +57,7 @@ fn print_stored(out: Out, path: &Path, stored: Stored) {
             receipt.version
         ));
     }
-    if another_patient {
+    if patient_mismatch {
         remark(mixed_text(&path, &receipt.key.collection()));
     }
 }
@@ -103,33 +68,9 @@ fn mixed_text(path: &str, study: &Collection) -> String {
     )
 }
 
-fn print_summary(out: Out, summary: &Summary) -> Result<(), Failure> {
-    let seconds = summary.elapsed.as_secs_f64();
-    let Summary { files, bytes, already, superseding, degraded, skipped, failed, unknown, .. } = summary;
-    let Summary { receipts_missing, mixed_studies, .. } = summary;
-    let value = json!({"summary": {
-        "files": files, "bytes": bytes, "seconds": seconds, "already_stored": already, "new_versions": superseding,
-        "degraded": degraded, "skipped": skipped, "failed": failed, "outcome_unknown": unknown,
-        "receipts_missing": receipts_missing, "patient_mismatches": mixed_studies,
-    }});
-    out.either(&value, || {
-        let mut text = format!("Stored {} ({}) in {seconds:.1} s", counted(*files, "file"), size_text(*bytes));
-        for (count, what) in [
-            (already, "already stored"),
-            (superseding, "stored as new versions of existing objects (retrieve older versions with --all-versions)"),
-            (mixed_studies, "with a different patient than the rest of the study"),
-            (degraded, "degraded"),
-            (skipped, "skipped"),
-            (failed, "FAILED"),
-            (unknown, "with an unknown outcome"),
-            (receipts_missing, "stored without saving a receipt"),
-        ] {
-            if *count > 0 {
-                text.push_str(&format!("\n  {count} {what}"));
-            }
-        }
-        text
-    });
+/// Succeeds only if no write failed or has an unknown outcome, and every receipt was saved.
+fn check_complete(summary: &Summary) -> Result<(), Failure> {
+    let Summary { files, skipped, failed, unknown, receipts_missing, .. } = summary;
     if files + skipped + failed + unknown == 0 {
         remark("warning: no files were found");
     }
@@ -156,5 +97,112 @@ fn print_summary(out: Out, summary: &Summary) -> Result<(), Failure> {
             let hint = "fix the errors listed above and run the same command again";
             Err(Failure::failed(ErrorCode::TransferIncomplete, text).hint(hint))
         }
+    }
+}
+
+struct FileStored<'a> {
+    path: &'a Path,
+    stored: &'a Stored,
+    /// The failures that the stored object tolerates.
+    survives: Vec<String>,
+}
+
+impl<'a> FileStored<'a> {
+    fn new(path: &'a Path, stored: &'a Stored) -> Self {
+        Self { path, stored, survives: failures(&stored.output.receipt.durability) }
+    }
+}
+
+impl Report for FileStored<'_> {
+    fn json(&self) -> Value {
+        let Stored { output, receipt_file, supersedes, patient_mismatch, notes } = self.stored;
+        let receipt = &output.receipt;
+        let receipt_file = receipt_file.as_ref().ok().and_then(|file| file.as_deref()).map(path_text);
+        json!({
+            "path": path_text(self.path), "key": receipt.key.to_string(), "version": receipt.version.0,
+            "size_bytes": receipt.size_bytes, "digest": receipt.digest.to_string(), "degraded": receipt.degraded,
+            "survives": self.survives, "durability_target": receipt.durability_target.to_string(),
+            "receipt": receipt_file, "created": output.created, "attempts": output.attempts,
+            "supersedes": supersedes.map(|version| version.0), "patient_mismatch": patient_mismatch, "notes": notes,
+        })
+    }
+
+    fn text(&self) -> String {
+        let receipt = &self.stored.output.receipt;
+        let again = if self.stored.output.created { "" } else { " (already stored)" };
+        let degraded = if receipt.degraded {
+            format!("  DEGRADED: below the durability target ({}) until repair completes", receipt.durability_target)
+        } else {
+            String::new()
+        };
+        let (key, version, size) = (&receipt.key, receipt.version, size_text(receipt.size_bytes));
+        format!("{key} v{version}, {size}, failures tolerated: {}{again}{degraded}", self.survives.join("; "))
+    }
+}
+
+struct FileSkipped<'a> {
+    path: &'a Path,
+    reason: &'a str,
+}
+
+impl Report for FileSkipped<'_> {
+    fn json(&self) -> Value {
+        json!({"path": path_text(self.path), "skipped": self.reason})
+    }
+
+    fn text(&self) -> String {
+        format!("Skipped {}: {}", path_text(self.path), self.reason)
+    }
+}
+
+struct UploadFailure<'a> {
+    path: &'a Path,
+    failure: Failure,
+}
+
+impl Report for UploadFailure<'_> {
+    fn json(&self) -> Value {
+        let Failure { code, message, hint, exit, .. } = &self.failure;
+        let error = json!({"code": code, "message": message, "hint": hint, "outcome_unknown": *exit == Exit::Unknown});
+        json!({"path": path_text(self.path), "error": error})
+    }
+
+    fn text(&self) -> String {
+        format!("{}: {}", path_text(self.path), self.failure)
+    }
+}
+
+impl Report for Summary {
+    fn json(&self) -> Value {
+        let seconds = self.elapsed.as_secs_f64();
+        let Self { files, bytes, already, superseding, degraded, skipped, failed, unknown, .. } = self;
+        let Self { receipts_missing, mixed_studies, .. } = self;
+        json!({"summary": {
+            "files": files, "bytes": bytes, "seconds": seconds, "already_stored": already, "new_versions": superseding,
+            "degraded": degraded, "skipped": skipped, "failed": failed, "outcome_unknown": unknown,
+            "receipts_missing": receipts_missing, "patient_mismatches": mixed_studies,
+        }})
+    }
+
+    fn text(&self) -> String {
+        let seconds = self.elapsed.as_secs_f64();
+        let Self { files, bytes, already, superseding, degraded, skipped, failed, unknown, .. } = self;
+        let Self { receipts_missing, mixed_studies, .. } = self;
+        let mut text = format!("Stored {} ({}) in {seconds:.1} s", counted(*files, "file"), size_text(*bytes));
+        for (count, what) in [
+            (already, "already stored"),
+            (superseding, "stored as new versions of existing objects (retrieve older versions with --all-versions)"),
+            (mixed_studies, "with a different patient than the rest of the study"),
+            (degraded, "degraded"),
+            (skipped, "skipped"),
+            (failed, "FAILED"),
+            (unknown, "with an unknown outcome"),
+            (receipts_missing, "stored without saving a receipt"),
+        ] {
+            if *count > 0 {
+                text.push_str(&format!("\n  {count} {what}"));
+            }
+        }
+        text
     }
 }

@@ -11,10 +11,10 @@ use pacsvault_client::Client;
 use pacsvault_dicom::{patient_label, tags};
 use pacsvault_model::{
     catalog::{command::Govern, history::Point},
-    ids::{Extent, VersionNumber},
+    ids::{Extent, ObjectKey, VersionNumber},
 };
 use pacsvault_ports::peer::{Class, ErrorCode};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::{
     commands::shared::{
@@ -23,7 +23,7 @@ use crate::{
     },
     context::Context,
     failure::Failure,
-    output::{Out, counted, done, dry_run, remark, show, size_text, time_text},
+    output::{Out, Report, counted, done, dry_run, remark, show, size_text, time_text},
     resolve::object::{extent, parse_key},
 };
 
@@ -136,9 +136,7 @@ async fn version(context: &Context, args: &Restore, number: VersionNumber) -> Re
         Err(fault) => return Err(fault.into()),
     };
     if !args.yes {
-        context.out.either(&json!({"key": key.to_string(), "version": number.0}), || {
-            format!("Restore plan: make {words} the current version.")
-        });
+        context.out.print(&VersionRestorePlan { key: &key, number, description: &words });
         return dry_run(context.out);
     }
     client.governance().execute(&[Govern::Revert(stored, Point::Version(number)).into()]).await?;
@@ -174,10 +172,27 @@ fn print_plan(out: Out, plan: &Plan) {
     }
 }
 
-fn plan_row(name: &str, counts: &ChangeCounts) -> serde_json::Value {
+fn plan_row(name: &str, counts: &ChangeCounts) -> Value {
     let ChangeCounts { deleted, replaced, corrected, newer, purged, size_bytes } = *counts;
     json!({
         "scope": name, "deleted": deleted, "replaced": replaced, "corrected": corrected, "newer": newer, "purged": purged,
         "size_bytes": size_bytes, "size": size_text(size_bytes),
     })
+}
+
+struct VersionRestorePlan<'a> {
+    key: &'a ObjectKey,
+    number: VersionNumber,
+    /// Names the version and states when it was stored, or that it is in the trash.
+    description: &'a str,
+}
+
+impl Report for VersionRestorePlan<'_> {
+    fn json(&self) -> Value {
+        json!({"key": self.key.to_string(), "version": self.number.0})
+    }
+
+    fn text(&self) -> String {
+        format!("Restore plan: make {} the current version.", self.description)
+    }
 }

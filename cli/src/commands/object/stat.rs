@@ -17,7 +17,7 @@ use crate::{
     commands::shared::version::{MARKER, survives_text},
     context::Context,
     failure::Failure,
-    output::{counted, size_text, table, time_text},
+    output::{Listing, Report, Row, counted, size_text, time_text},
     resolve::object::parse_key,
 };
 
@@ -28,38 +28,19 @@ pub async fn run(context: &Context, args: Head) -> Result<(), Failure> {
     if args.versions {
         let newest = client.lookup(&key, None).await?;
         let (all, layout) = (client.versions_of(&newest).await?, client.layout().await?);
-        let all: Vec<CommittedVersion> = all.into_iter().map(|sealed| sealed.now(&layout)).collect();
-        if context.out.json {
-            all.iter().for_each(|sealed| context.out.value(&json::instance(sealed)));
-        } else {
-            let rows: Vec<Vec<String>> = all.iter().map(version_row).collect();
-            let lock = key.object().map(|_| "OBJECT LOCK");
-            let headers =
-                Vec::from_iter(["VERSION", "STORED", "SIZE", "BLAKE3", "FAILURES TOLERATED"].into_iter().chain(lock));
-            context.out.say(table(&headers, &rows));
+        let mut listing = Listing::new(context.out);
+        for version in all {
+            listing.push(&VersionRow(version.now(&layout)));
         }
+        let lock = key.object().map(|_| "OBJECT LOCK");
+        let headers =
+            Vec::from_iter(["VERSION", "STORED", "SIZE", "BLAKE3", "FAILURES TOLERATED"].into_iter().chain(lock));
+        listing.finish(&headers);
         return Ok(());
     }
     let sealed = client.lookup(&key, args.number.map(VersionNumber)).await?;
     let layout = client.layout().await?;
-    let sealed = sealed.now(&layout);
-    let seal = &sealed.commit;
-    let attributes: Map<String, Value> =
-        told_attributes(&sealed).map(|it| (keyword(it.tag), Value::from(it.value.as_str()))).collect();
-    let placement: Vec<Value> = seal.stripes.iter().map(|stripe| json::stripe(stripe, &layout)).collect();
-    let mut value = json::instance(&sealed);
-    if let Value::Object(fields) = &mut value {
-        let more = json!({
-            "write_id": seal.write_id.to_string(), "profile": seal.profile.as_str(), "profile_version": seal.profile_version,
-            "code": seal.code.to_string(), "durability_target": sealed.durability_target.to_string(), "layout_version": seal.layout.0,
-            "term": sealed.term.0, "index": sealed.index.0, "coordinator": seal.coordinator, "strict": seal.strict,
-            "origin": sealed.origin.to_string(), "attributes": attributes, "stripes": placement, "sites": json::sites_of(&sealed, &layout),
-        });
-        if let Value::Object(more) = more {
-            fields.extend(more);
-        }
-    }
-    context.out.either(&value, || head_words(&sealed, &layout));
+    context.out.print(&ObjectMetadata { version: &sealed.now(&layout), layout: &layout });
     Ok(())
 }
 
@@ -76,51 +57,94 @@ fn digest_text(sealed: &CommittedVersion) -> String {
     sealed.digest().map_or_else(|| "unavailable without the encryption keys".to_owned(), |digest| digest.to_string())
 }
 
-fn version_row(sealed: &CommittedVersion) -> Vec<String> {
-    vec![
-        sealed.version.to_string(),
-        time_text(sealed.time.0),
-        size_text(sealed.commit.size_bytes),
-        digest_text(sealed),
-        survives_text(sealed),
-        terms_text(&sealed.settings),
-    ]
+struct VersionRow(CommittedVersion);
+
+impl Row for VersionRow {
+    fn json(&self) -> Value {
+        json::instance(&self.0)
+    }
+
+    fn cells(&self) -> Vec<String> {
+        let version = &self.0;
+        vec![
+            version.version.to_string(),
+            time_text(version.time.0),
+            size_text(version.commit.size_bytes),
+            digest_text(version),
+            survives_text(version),
+            terms_text(&version.settings),
+        ]
+    }
 }
 
-fn head_words(sealed: &CommittedVersion, layout: &Layout) -> String {
-    let seal = &sealed.commit;
-    let sites = json::sites_of(sealed, layout).into_iter().map(|(site, shards)| format!("{site} {shards}"));
-    let sites: Vec<String> = sites.collect();
-    let facts = [
-        ("Key", sealed.key().to_string()),
-        ("Version", sealed.version.to_string()),
-        ("Size", format!("{} bytes ({})", seal.size_bytes, size_text(seal.size_bytes))),
-        ("BLAKE3", digest_text(sealed)),
-        ("Media type", seal.media_type.clone()),
-        (
-            "Stored",
-            format!(
-                "{} by {} (Raft term {}, index {})",
-                time_text(sealed.time.0),
-                seal.coordinator,
-                sealed.term,
-                sealed.index
+/// The metadata and the shard placement of one version.
+struct ObjectMetadata<'a> {
+    version: &'a CommittedVersion,
+    layout: &'a Layout,
+}
+
+impl Report for ObjectMetadata<'_> {
+    fn json(&self) -> Value {
+        let Self { version, layout } = *self;
+        let commit = &version.commit;
+        let attributes: Map<String, Value> =
+            told_attributes(version).map(|it| (keyword(it.tag), Value::from(it.value.as_str()))).collect();
+        let placement: Vec<Value> = commit.stripes.iter().map(|stripe| json::stripe(stripe, layout)).collect();
+        let mut value = json::instance(version);
+        if let Value::Object(fields) = &mut value {
+            let more = json!({
+                "write_id": commit.write_id.to_string(), "profile": commit.profile.as_str(),
+                "profile_version": commit.profile_version,
+                "code": commit.code.to_string(), "durability_target": version.durability_target.to_string(),
+                "layout_version": commit.layout.0,
+                "term": version.term.0, "index": version.index.0, "coordinator": commit.coordinator,
+                "strict": commit.strict,
+                "origin": version.origin.to_string(), "attributes": attributes, "stripes": placement,
+                "sites": json::sites_of(version, layout),
+            });
+            if let Value::Object(more) = more {
+                fields.extend(more);
+            }
+        }
+        value
+    }
+
+    fn text(&self) -> String {
+        let Self { version, layout } = *self;
+        let commit = &version.commit;
+        let sites = json::sites_of(version, layout).into_iter().map(|(site, shards)| format!("{site} {shards}"));
+        let sites: Vec<String> = sites.collect();
+        let facts = [
+            ("Key", version.key().to_string()),
+            ("Version", version.version.to_string()),
+            ("Size", format!("{} bytes ({})", commit.size_bytes, size_text(commit.size_bytes))),
+            ("BLAKE3", digest_text(version)),
+            ("Media type", commit.media_type.clone()),
+            (
+                "Stored",
+                format!(
+                    "{} by {} (Raft term {}, index {})",
+                    time_text(version.time.0),
+                    commit.coordinator,
+                    version.term,
+                    version.index
+                ),
             ),
-        ),
-        ("Requested by", sealed.origin.to_string()),
-        ("Profile", format!("{} v{} ({})", seal.profile, seal.profile_version, seal.code)),
-        ("Durability target", sealed.durability_target.to_string()),
-        ("Failures tolerated", survives_text(sealed)),
-        ("Shards by site", format!("{} in {}", sites.join(", "), counted(seal.stripes.len(), "stripe"))),
-    ];
-    let mut lines: Vec<String> = facts.iter().map(|(name, value)| format!("{name:<19} {value}")).collect();
-    if seal.key.object().is_some() && !is_marker(sealed) {
-        let terms = terms_text(&sealed.settings);
-        lines.push(format!("{:<19} {}", "Object lock", if terms.is_empty() { "none" } else { &terms }));
+            ("Requested by", version.origin.to_string()),
+            ("Profile", format!("{} v{} ({})", commit.profile, commit.profile_version, commit.code)),
+            ("Durability target", version.durability_target.to_string()),
+            ("Failures tolerated", survives_text(version)),
+            ("Shards by site", format!("{} in {}", sites.join(", "), counted(commit.stripes.len(), "stripe"))),
+        ];
+        let mut lines: Vec<String> = facts.iter().map(|(name, value)| format!("{name:<19} {value}")).collect();
+        if commit.key.object().is_some() && !is_marker(version) {
+            let terms = terms_text(&version.settings);
+            lines.push(format!("{:<19} {}", "Object lock", if terms.is_empty() { "none" } else { &terms }));
+        }
+        if told_attributes(version).next().is_some() {
+            lines.push("Attributes".to_owned());
+            lines.extend(told_attributes(version).map(|it| format!("  {:<30} {}", keyword(it.tag), it.value)));
+        }
+        lines.join("\n")
     }
-    if told_attributes(sealed).next().is_some() {
-        lines.push("Attributes".to_owned());
-        lines.extend(told_attributes(sealed).map(|it| format!("  {:<30} {}", keyword(it.tag), it.value)));
-    }
-    lines.join("\n")
 }

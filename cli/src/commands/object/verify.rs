@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 use crate::{
     context::Context,
     failure::Failure,
-    output::{counted, failures, table},
+    output::{Report, counted, failures, table},
     resolve::object::{all_of, named},
 };
 
@@ -44,44 +44,17 @@ pub async fn run(context: &Context, args: Verify) -> Result<(), Failure> {
             for check in &checks {
                 total.entry(place_of(check, &layout)).or_default().add(&check.finding);
             }
-            if context.out.json {
-                context.out.value(&verify_value(&sealed, &checks, &claims, &layout));
-            } else {
-                bar.suspend(|| tell(context, (&sealed, &checks), &claims, &layout));
+            let report = ObjectVerification { version: &sealed, checks: &checks, claims: &claims, layout: &layout };
+            // The text format lists only the objects that have a problem.
+            if context.out.json || !report.is_fully_redundant() {
+                bar.suspend(|| context.out.print(&report));
             }
         }
         bar.inc(chunk.iter().map(|sealed| sealed.commit.size_bytes).sum());
     }
     bar.finish_and_clear();
-    if context.out.json {
-        context.out.value(&json!({ "summary": summary_value(&tally) }));
-    } else {
-        context.out.say(totals_table(&total));
-        context.out.say(summary_text(&tally));
-    }
+    context.out.print(&VerificationSummary { objects: &tally, shards: &total });
     conclude(&tally)
-}
-
-/// What is not good about one object.
-fn tell(context: &Context, (sealed, checks): (&CommittedVersion, &[ShardCheck]), claims: &[Failures], layout: &Layout) {
-    let faults: Vec<_> = checks.iter().filter_map(|check| Some((check, fault_text(&check.finding)?))).collect();
-    if faults.is_empty() && covers(claims, &sealed.durability_target) {
-        return;
-    }
-    let (all, now) = (checks.len(), survives_text(claims));
-    let proven = all - faults.len();
-    context.out.say(format!("{} v{}: {proven} of {all} shards verified; {now}", sealed.key(), sealed.version));
-    for (check, what) in faults {
-        let (site, node) = place_of(check, layout);
-        context.out.say(format!("  stripe {} shard {} on {node} ({site}): {what}", check.stripe, check.shard));
-    }
-}
-
-fn summary_value(summary: &Summary) -> Value {
-    json!({
-        "objects": summary.objects, "fully_redundant": summary.fully_redundant, "corrupt": summary.corrupt, "unreadable": summary.unreadable,
-        "unreachable": summary.unreachable, "missing": summary.missing, "below_target": summary.below_target,
-    })
 }
 
 fn summary_text(summary: &Summary) -> String {
@@ -177,36 +150,98 @@ fn totals_table(total: &BTreeMap<(String, String), ShardCounts>) -> String {
     table(&["SITE", "NODE", "VERIFIED", "MISSING", "UNREACHABLE", "CORRUPT"], &rows)
 }
 
-fn verify_value(sealed: &CommittedVersion, checks: &[ShardCheck], claims: &[Failures], layout: &Layout) -> Value {
-    let mut sites: BTreeMap<String, ShardCounts> = BTreeMap::new();
-    let mut faults = Vec::new();
-    for check in checks {
-        let (site, node) = place_of(check, layout);
-        let (kind, why) = match &check.finding {
-            ShardFinding::Proven => ("verified", ""),
-            ShardFinding::Missing => ("missing", ""),
-            ShardFinding::Away(why) => ("unreachable", why.as_str()),
-            ShardFinding::Damaged(why) => ("corrupt", why.as_str()),
-        };
-        if check.finding != ShardFinding::Proven {
-            faults.push(json!({
-                "stripe": check.stripe.0, "shard": check.shard.0, "volume": check.volume.to_string(), "node": node,
-                "site": site, "state": kind, "reason": why,
-            }));
-        }
-        sites.entry(site).or_default().add(&check.finding);
+/// The result of reading every shard of one object.
+struct ObjectVerification<'a> {
+    version: &'a CommittedVersion,
+    checks: &'a [ShardCheck],
+    /// The failures that the verified shards tolerate.
+    claims: &'a [Failures],
+    layout: &'a Layout,
+}
+
+impl ObjectVerification<'_> {
+    fn is_fully_redundant(&self) -> bool {
+        self.checks.iter().all(|check| check.finding == ShardFinding::Proven)
+            && covers(self.claims, &self.version.durability_target)
     }
-    let sites: Vec<Value> = sites
-        .into_iter()
-        .map(|(site, it)| {
-            json!({"site": site, "verified": it.verified, "missing": it.missing, "unreachable": it.unreachable, "corrupt": it.corrupt})
+}
+
+impl Report for ObjectVerification<'_> {
+    fn json(&self) -> Value {
+        let Self { version, checks, claims, layout } = *self;
+        let mut sites: BTreeMap<String, ShardCounts> = BTreeMap::new();
+        let mut faults = Vec::new();
+        for check in checks {
+            let (site, node) = place_of(check, layout);
+            let (kind, why) = match &check.finding {
+                ShardFinding::Proven => ("verified", ""),
+                ShardFinding::Missing => ("missing", ""),
+                ShardFinding::Away(why) => ("unreachable", why.as_str()),
+                ShardFinding::Damaged(why) => ("corrupt", why.as_str()),
+            };
+            if check.finding != ShardFinding::Proven {
+                faults.push(json!({
+                    "stripe": check.stripe.0, "shard": check.shard.0, "volume": check.volume.to_string(), "node": node,
+                    "site": site, "state": kind, "reason": why,
+                }));
+            }
+            sites.entry(site).or_default().add(&check.finding);
+        }
+        let sites: Vec<Value> = sites
+            .into_iter()
+            .map(|(site, it)| {
+                json!({
+                    "site": site, "verified": it.verified, "missing": it.missing, "unreachable": it.unreachable,
+                    "corrupt": it.corrupt,
+                })
+            })
+            .collect();
+        json!({
+            "key": version.key().to_string(), "version": version.version.0,
+            "fully_redundant": self.is_fully_redundant(),
+            "readable": !claims.is_empty(), "survives": failures(claims), "shards": checks.len(), "sites": sites,
+            "shard_errors": faults,
         })
-        .collect();
-    json!({
-        "key": sealed.key().to_string(), "version": sealed.version.0, "fully_redundant": faults.is_empty() && covers(claims, &sealed.durability_target),
-        "readable": !claims.is_empty(), "survives": failures(claims), "shards": checks.len(), "sites": sites,
-        "shard_errors": faults,
-    })
+    }
+
+    fn text(&self) -> String {
+        let Self { version, checks, claims, layout } = *self;
+        let faults: Vec<_> = checks.iter().filter_map(|check| Some((check, fault_text(&check.finding)?))).collect();
+        let total = checks.len();
+        let verified = total - faults.len();
+        let redundancy = survives_text(claims);
+        let mut lines = vec![format!(
+            "{} v{}: {verified} of {total} shards verified; {redundancy}",
+            version.key(),
+            version.version
+        )];
+        for (check, fault) in faults {
+            let (site, node) = place_of(check, layout);
+            lines.push(format!("  stripe {} shard {} on {node} ({site}): {fault}", check.stripe, check.shard));
+        }
+        lines.join("\n")
+    }
+}
+
+struct VerificationSummary<'a> {
+    objects: &'a Summary,
+    /// The shard counts by site and node.
+    shards: &'a BTreeMap<(String, String), ShardCounts>,
+}
+
+impl Report for VerificationSummary<'_> {
+    fn json(&self) -> Value {
+        let summary = self.objects;
+        json!({"summary": {
+            "objects": summary.objects, "fully_redundant": summary.fully_redundant, "corrupt": summary.corrupt,
+            "unreadable": summary.unreadable, "unreachable": summary.unreachable, "missing": summary.missing,
+            "below_target": summary.below_target,
+        }})
+    }
+
+    fn text(&self) -> String {
+        format!("{}\n{}", totals_table(self.shards), summary_text(self.objects))
+    }
 }
 
 #[cfg(test)]

@@ -10,19 +10,19 @@ use std::{
 use pacsvault_admin::{keyring, kubernetes};
 use pacsvault_cli_args::Pki;
 use pacsvault_keys::file::{KEYRING, ROOT_KEY};
-use pacsvault_model::ids::WallMillis;
+use pacsvault_model::ids::{ClusterId, WallMillis};
 use pacsvault_ports::peer::ErrorCode;
 use pacsvault_runtime::wall_now;
 use pacsvault_security::{
-    Authority, Role,
-    pki::{Known, Request, read_certificates},
+    Authority, Identity, Role,
+    pki::{IssuedFiles, Known, Request, read_certificates},
 };
 use serde_json::{Value, json};
 
 use crate::{
     context::Context,
     failure::Failure,
-    output::{Listing, Row, counted, path_text, remark, time_text},
+    output::{Listing, Report, Row, counted, path_text, remark, time_text},
 };
 
 /// Certificates.
@@ -32,54 +32,18 @@ pub fn run(context: &Context, command: Pki) -> Result<(), Failure> {
             keyring::check_absent(&dir)?;
             let authority = Authority::create(&dir, wall_now())?;
             keyring::create(&dir, authority.cluster())?;
-            let (cluster, folder) = (authority.cluster().to_string(), path_text(&dir));
-            let value = json!({
-                "cluster": cluster, "ca": path_text(&dir.join("ca.pem")), "ca_key": path_text(&dir.join("ca.key")),
-                "keyring": path_text(&dir.join(KEYRING)), "root_key": path_text(&dir.join(ROOT_KEY)),
-            });
-            context.out.either(&value, || {
-                format!(
-                    "Created the certificate authority (CA) and encryption keys for cluster {cluster}.\n  \
-                     {folder}/ca.pem        CA certificate; distribute it to all nodes and clients\n  \
-                     {folder}/ca.key        CA private key, used to issue certificates; keep it secret\n  \
-                     {folder}/keyring.toml  Encryption keys; distribute them to nodes and gateways\n  \
-                     {folder}/recovery.key  Root key that can regenerate keyring.toml; keep it offline\n\n\
-                     WARNING: If you lose both keyring.toml and recovery.key, all stored data is permanently lost.\n\
-                     Export recovery shares now:\n  \
-                     pacsvault key export --keyring {folder}/keyring.toml --shares 5 --threshold 3\n\n\
-                     Then issue a certificate for each node, operator and gateway:\n  \
-                     pacsvault pki issue {folder} --role node NAME --host ADDRESS\n  \
-                     pacsvault pki issue {folder} --role operator NAME\n  \
-                     pacsvault pki issue {folder} --role gateway NAME"
-                )
-            });
+            context.out.print(&AuthorityCreated { cluster: authority.cluster(), dir: &dir });
         }
         Pki::Issue { dir, ca_dir, role, name, hosts, days } => {
             let ca_dir = ca_dir.unwrap_or_else(|| dir.clone());
             let authority = Authority::open(&ca_dir)?;
             let request = Request { role, name: &name, hosts: &hosts, now: wall_now(), days };
             let files = authority.issue(&dir, &request)?;
-            let value = json!({
-                "role": role.as_str(), "name": name, "cluster": authority.cluster().to_string(), "days": days,
-                "cert": path_text(&files.certificate), "key": path_text(&files.key),
-            });
-            context.out.either(&value, || {
-                let (cert, key) = (path_text(&files.certificate), path_text(&files.key));
-                let next = match role {
-                    Role::Node => {
-                        format!(
-                            "Copy these two files, ca.pem and keyring.toml to node {name}, then start pacsvault-node \
-                             on it."
-                        )
-                    }
-                    Role::Gateway | Role::Operator | Role::Auditor | Role::Backup => {
-                        format!(
-                            "To use it, run: pacsvault --ca {}/ca.pem --cert {cert} --key {key} COMMAND",
-                            path_text(&ca_dir)
-                        )
-                    }
-                };
-                format!("Issued a certificate for {role} {name}, valid for {days} days.\n  {cert}\n  {key}\n{next}")
+            context.out.print(&CertificateIssued {
+                cluster: authority.cluster(),
+                request: &request,
+                files: &files,
+                ca_dir: &ca_dir,
             });
         }
         Pki::Renew { dir, ca_dir, certificates, days } => {
@@ -87,17 +51,7 @@ pub fn run(context: &Context, command: Pki) -> Result<(), Failure> {
             for path in certificates {
                 let old = fs::read_to_string(&path).map_err(|error| Failure::file("read", &path, &error))?;
                 let (identity, files) = authority.renew(&dir, &old, wall_now(), days)?;
-                let value = json!({
-                    "role": identity.role.as_str(), "name": identity.name, "cluster": identity.cluster.to_string(),
-                    "days": days, "cert": files.certificate, "key": files.key,
-                });
-                context.out.either(&value, || {
-                    let (cert, key) = (files.certificate.display(), files.key.display());
-                    format!(
-                        "Renewed the certificate of {} {}, valid for {days} days.\n  {cert}\n  {key}",
-                        identity.role, identity.name
-                    )
-                });
+                context.out.print(&CertificateRenewed { identity, files, days });
             }
         }
         Pki::List { paths } => return list(context, &paths),
@@ -108,21 +62,7 @@ pub fn run(context: &Context, command: Pki) -> Result<(), Failure> {
         }
         Pki::RotateCa { from, to } => {
             let authority = Authority::open(&from)?.follow(&to, wall_now())?;
-            let cluster = authority.cluster().to_string();
-            let value = json!({"cluster": cluster, "ca": to.join("ca.pem"), "ca_key": to.join("ca.key")});
-            context.out.either(&value, || {
-                let (from, to) = (from.display(), to.display());
-                format!(
-                    "Created a new CA for cluster {cluster}.\n  {to}/ca.pem  CA certificate\n  {to}/ca.key  CA \
-                     private key, used to issue certificates; keep it secret\n\nComplete each step on all nodes, \
-                     gateways and clients before you start the next one.\nNodes reload their certificates on SIGHUP. \
-                     Gateways reload them automatically within 10 s.\n  1. Trust both CAs. Create this file and \
-                     distribute it as ca.pem:\n       cat {to}/ca.pem {from}/ca.pem > both.pem\n  2. Renew all \
-                     certificates and distribute the new files:\n       pacsvault pki renew OUT --ca-dir {to} \
-                     CERTIFICATE...\n  3. Stop trusting the old CA: distribute {to}/ca.pem as ca.pem.\n\nKeep \
-                     {from}/ca.pem. You need it to verify receipts that were signed before the rotation."
-                )
-            });
+            context.out.print(&AuthorityRotated { cluster: authority.cluster(), from: &from, to: &to });
         }
     }
     Ok(())
@@ -214,4 +154,131 @@ fn pem_files(folder: &Path) -> Result<Vec<PathBuf>, Failure> {
     files.retain(|file| file.extension().is_some_and(|extension| extension == "pem"));
     files.sort();
     Ok(files)
+}
+
+struct AuthorityCreated<'a> {
+    cluster: ClusterId,
+    dir: &'a Path,
+}
+
+impl Report for AuthorityCreated<'_> {
+    fn json(&self) -> Value {
+        let Self { cluster, dir } = *self;
+        json!({
+            "cluster": cluster.to_string(), "ca": path_text(&dir.join("ca.pem")),
+            "ca_key": path_text(&dir.join("ca.key")), "keyring": path_text(&dir.join(KEYRING)),
+            "root_key": path_text(&dir.join(ROOT_KEY)),
+        })
+    }
+
+    fn text(&self) -> String {
+        let cluster = self.cluster;
+        let folder = path_text(self.dir);
+        format!(
+            "Created the certificate authority (CA) and encryption keys for cluster {cluster}.\n  \
+             {folder}/ca.pem        CA certificate; distribute it to all nodes and clients\n  \
+             {folder}/ca.key        CA private key, used to issue certificates; keep it secret\n  \
+             {folder}/keyring.toml  Encryption keys; distribute them to nodes and gateways\n  \
+             {folder}/recovery.key  Root key that can regenerate keyring.toml; keep it offline\n\n\
+             WARNING: If you lose both keyring.toml and recovery.key, all stored data is permanently lost.\n\
+             Export recovery shares now:\n  \
+             pacsvault key export --keyring {folder}/keyring.toml --shares 5 --threshold 3\n\n\
+             Then issue a certificate for each node, operator and gateway:\n  \
+             pacsvault pki issue {folder} --role node NAME --host ADDRESS\n  \
+             pacsvault pki issue {folder} --role operator NAME\n  \
+             pacsvault pki issue {folder} --role gateway NAME"
+        )
+    }
+}
+
+struct CertificateIssued<'a> {
+    cluster: ClusterId,
+    request: &'a Request<'a>,
+    files: &'a IssuedFiles,
+    ca_dir: &'a Path,
+}
+
+impl Report for CertificateIssued<'_> {
+    fn json(&self) -> Value {
+        let Request { role, name, days, .. } = *self.request;
+        json!({
+            "role": role.as_str(), "name": name, "cluster": self.cluster.to_string(), "days": days,
+            "cert": path_text(&self.files.certificate), "key": path_text(&self.files.key),
+        })
+    }
+
+    fn text(&self) -> String {
+        let Request { role, name, days, .. } = *self.request;
+        let cert = path_text(&self.files.certificate);
+        let key = path_text(&self.files.key);
+        let next = match role {
+            Role::Node => {
+                format!(
+                    "Copy these two files, ca.pem and keyring.toml to node {name}, then start pacsvault-node \
+                     on it."
+                )
+            }
+            Role::Gateway | Role::Operator | Role::Auditor | Role::Backup => {
+                format!(
+                    "To use it, run: pacsvault --ca {}/ca.pem --cert {cert} --key {key} COMMAND",
+                    path_text(self.ca_dir)
+                )
+            }
+        };
+        format!("Issued a certificate for {role} {name}, valid for {days} days.\n  {cert}\n  {key}\n{next}")
+    }
+}
+
+struct CertificateRenewed {
+    identity: Identity,
+    files: IssuedFiles,
+    days: u32,
+}
+
+impl Report for CertificateRenewed {
+    fn json(&self) -> Value {
+        let Self { identity, files, days } = self;
+        json!({
+            "role": identity.role.as_str(), "name": identity.name, "cluster": identity.cluster.to_string(),
+            "days": days, "cert": files.certificate, "key": files.key,
+        })
+    }
+
+    fn text(&self) -> String {
+        let Self { identity, files, days } = self;
+        let cert = files.certificate.display();
+        let key = files.key.display();
+        format!(
+            "Renewed the certificate of {} {}, valid for {days} days.\n  {cert}\n  {key}",
+            identity.role, identity.name
+        )
+    }
+}
+
+struct AuthorityRotated<'a> {
+    cluster: ClusterId,
+    from: &'a Path,
+    to: &'a Path,
+}
+
+impl Report for AuthorityRotated<'_> {
+    fn json(&self) -> Value {
+        json!({"cluster": self.cluster.to_string(), "ca": self.to.join("ca.pem"), "ca_key": self.to.join("ca.key")})
+    }
+
+    fn text(&self) -> String {
+        let cluster = self.cluster;
+        let from = self.from.display();
+        let to = self.to.display();
+        format!(
+            "Created a new CA for cluster {cluster}.\n  {to}/ca.pem  CA certificate\n  {to}/ca.key  CA \
+             private key, used to issue certificates; keep it secret\n\nComplete each step on all nodes, \
+             gateways and clients before you start the next one.\nNodes reload their certificates on SIGHUP. \
+             Gateways reload them automatically within 10 s.\n  1. Trust both CAs. Create this file and \
+             distribute it as ca.pem:\n       cat {to}/ca.pem {from}/ca.pem > both.pem\n  2. Renew all \
+             certificates and distribute the new files:\n       pacsvault pki renew OUT --ca-dir {to} \
+             CERTIFICATE...\n  3. Stop trusting the old CA: distribute {to}/ca.pem as ca.pem.\n\nKeep \
+             {from}/ca.pem. You need it to verify receipts that were signed before the rotation."
+        )
+    }
 }

@@ -11,10 +11,10 @@ use pacsvault_model::{
 };
 use pacsvault_ports::peer::ErrorCode;
 use pacsvault_transport::fault::invalid;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::retention_status::{about, standings};
-use crate::{context::Context, failure::Failure};
+use crate::{context::Context, failure::Failure, output::Report};
 
 /// Carries out destructive commands, or leaves them for a second person.
 pub async fn destroy(context: &Context, client: &Client, commands: &[Command]) -> Result<(), Failure> {
@@ -23,7 +23,7 @@ pub async fn destroy(context: &Context, client: &Client, commands: &[Command]) -
             let digests =
                 Vec::from_iter(client.governance().request_approval(commands).await?.iter().map(ToString::to_string));
             for digest in &digests {
-                context.out.either(&json!({"request": digest}), || format!("Created approval request {digest}"));
+                context.out.print(&ApprovalRequested { digest });
             }
             Err(Failure::from(fault).hint(format!(
                 "within 24 hours, a second authorized user must run `pacsvault approval approve {}`",
@@ -69,4 +69,18 @@ pub async fn deletions(client: &Client, study: &str) -> Result<Vec<Command>, Fai
         })
     };
     found.into_iter().flat_map(|standing| standing.versions).map(one).collect()
+}
+
+struct ApprovalRequested<'a> {
+    digest: &'a str,
+}
+
+impl Report for ApprovalRequested<'_> {
+    fn json(&self) -> Value {
+        json!({"request": self.digest})
+    }
+
+    fn text(&self) -> String {
+        format!("Created approval request {}", self.digest)
+    }
 }

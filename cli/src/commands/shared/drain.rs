@@ -22,7 +22,7 @@ use super::health::stripes;
 use crate::{
     context::Context,
     failure::Failure,
-    output::{remark, size_text, span_text},
+    output::{Report, remark, size_text, span_text},
     resolve,
 };
 
@@ -37,7 +37,7 @@ pub async fn drain(context: &Context, args: Drain) -> Result<(), Failure> {
     let layout = client.layout().await?;
     let (target, name) = resolve::cluster::target(&layout, &args.target)?;
     let plan = pacsvault_admin::drain::plan(&client, target).await?;
-    context.out.either(&plan_value(&plan, &name), || plan_words(&plan, &name, &layout));
+    context.out.print(&DrainPreview { plan: &plan, name: &name, layout: &layout });
     check_safe(&plan, &name)?;
     if args.dry_run {
         return Ok(());
@@ -46,25 +46,12 @@ pub async fn drain(context: &Context, args: Drain) -> Result<(), Failure> {
         return Err(Failure::usage(format!("draining {name} requires confirmation")).hint("add --yes to confirm"));
     }
     client.admin().drain(target).await?;
-    let begun = json!({"draining": name});
     if !args.wait {
-        let next = "Follow the progress with `pacsvault status --watch`.";
-        context.out.either(&begun, || format!("Started draining {name}. {next}"));
+        context.out.print(&DrainStarted { name: &name });
         return Ok(());
     }
     let emptied = wait_until_empty(context, &client, target, &plan, STOPS).await?;
-    let took = span_text(emptied.as_secs());
-    context.out.either(&json!({"drained": name, "seconds": emptied.as_secs()}), || {
-        let next = match target {
-            DrainTarget::Node(node) => {
-                format!("To remove it, run `pacsvault node remove {} --yes`.", layout.name_of(node))
-            }
-            DrainTarget::Volume(volume) => {
-                format!("Run `pacsvault volume fence {volume} --yes`, then remove it from the node's configuration.")
-            }
-        };
-        format!("Drained {name} in {took}. {next}")
-    });
+    context.out.print(&DrainCompleted { target, name: &name, elapsed: emptied, layout: &layout });
     Ok(())
 }
 
@@ -124,42 +111,12 @@ async fn tell_progress(client: &Client, plan: &DrainPlan) {
     remark(format!("note: {left} in {count} left to move{why}"));
 }
 
-fn plan_words(plan: &DrainPlan, name: &str, layout: &Layout) -> String {
-    let volumes: Vec<String> = plan.volumes.iter().map(|volume| volume_name(layout, *volume)).collect();
-    let mut lines = vec![format!("Drain plan for {name}:")];
-    lines.extend(labeled("volumes", volumes));
-    if plan.empty {
-        lines.extend(labeled("to move", ["nothing".to_owned()]));
-    } else {
-        let amount = format!("{} in {}", size_text(plan.moves.shard_bytes), stripes(plan.moves.stripes));
-        let rate = size_text(plan.rate_bytes_per_s);
-        let duration = plan.takes_s.map(|seconds| format!("about {} at {rate}/s", span_text(seconds)));
-        lines.extend(labeled("to move", [amount]));
-        lines.extend(labeled("duration", [duration.unwrap_or_else(|| "unknown".to_owned())]));
-        lines.extend(labeled("free space", [format!("{} on other volumes", size_text(plan.free_elsewhere_bytes))]));
-    }
-    lines.extend(labeled("safe", [if plan.safe { "yes" } else { "NO" }.to_owned()]));
-    lines.extend(labeled("checks", plan.reasons.iter().cloned()));
-    lines.join("\n")
-}
-
-fn plan_value(plan: &DrainPlan, name: &str) -> Value {
-    json!({
-        "target": name, "volumes": plan.volumes.iter().map(ToString::to_string).collect::<Vec<_>>(), "safe": plan.safe,
-        "reasons": plan.reasons, "stripes_to_move": plan.moves.stripes, "bytes_to_move": plan.moves.shard_bytes,
-        "free_elsewhere_bytes": plan.free_elsewhere_bytes, "estimated_duration_s": plan.takes_s,
-        "rate_bytes_per_s": plan.rate_bytes_per_s, "empty": plan.empty,
-    })
-}
-
 /// Uses it again.
 pub async fn undrain(context: &Context, args: Undrain) -> Result<(), Failure> {
     let client = context.connect()?;
     let (target, name) = resolve::cluster::target(&*client.layout().await?, &args.target)?;
     client.admin().undrain(target).await?;
-    context.out.either(&json!({"undrained": name}), || {
-        format!("Canceled the drain of {name}. It can receive new shards again.")
-    });
+    context.out.print(&DrainCanceled { name: &name });
     Ok(())
 }
 
@@ -177,10 +134,7 @@ pub async fn remove(context: &Context, args: Remove) -> Result<(), Failure> {
         return Err(Failure::usage(text).hint("add --yes to confirm"));
     }
     removal.apply(&client).await?;
-    let value = json!({"removed": node.name.as_str(), "node": node.id.0});
-    context.out.either(&value, || {
-        format!("Removed node {}. Stop its process; its machine and disks can then be reused.", node.name)
-    });
+    context.out.print(&NodeRemoved { node });
     Ok(())
 }
 
@@ -203,14 +157,10 @@ async fn give_up(
         return Err(Failure::usage(text).hint("add --yes to confirm"));
     }
     rebuild.start(client).await?;
-    let value =
-        json!({"declared_lost": node.name.as_str(), "node": node.id.0, "bytes_to_rebuild": plan.moves.shard_bytes});
     let next = format!("when the rebuild has finished, run `pacsvault node remove {} --yes`", node.name);
     // With `--wait`, the operator needs `next` only if the wait is interrupted or fails.
     let then = if args.wait { "the node will be removed when the rebuild has finished" } else { next.as_str() };
-    context
-        .out
-        .either(&value, || format!("Declared node {} lost. Rebuilding {bytes} on other nodes; {then}.", node.name));
+    context.out.print(&NodeDeclaredLost { node, rebuild_bytes: plan.moves.shard_bytes, next_step: then });
     if args.wait {
         wait_until_empty(context, client, DrainTarget::Node(node.id), plan, &next).await?;
     }
@@ -244,6 +194,133 @@ impl From<Error> for Failure {
                 Self::failed(ErrorCode::NodeNotEmpty, message).hint(hint)
             }
         }
+    }
+}
+
+/// The plan that is shown before a drain starts.
+struct DrainPreview<'a> {
+    plan: &'a DrainPlan,
+    name: &'a str,
+    layout: &'a Layout,
+}
+
+impl Report for DrainPreview<'_> {
+    fn json(&self) -> Value {
+        let Self { plan, name, .. } = *self;
+        json!({
+            "target": name, "volumes": plan.volumes.iter().map(ToString::to_string).collect::<Vec<_>>(),
+            "safe": plan.safe, "reasons": plan.reasons, "stripes_to_move": plan.moves.stripes,
+            "bytes_to_move": plan.moves.shard_bytes, "free_elsewhere_bytes": plan.free_elsewhere_bytes,
+            "estimated_duration_s": plan.takes_s, "rate_bytes_per_s": plan.rate_bytes_per_s, "empty": plan.empty,
+        })
+    }
+
+    fn text(&self) -> String {
+        let Self { plan, name, layout } = *self;
+        let volumes: Vec<String> = plan.volumes.iter().map(|volume| volume_name(layout, *volume)).collect();
+        let mut lines = vec![format!("Drain plan for {name}:")];
+        lines.extend(labeled("volumes", volumes));
+        if plan.empty {
+            lines.extend(labeled("to move", ["nothing".to_owned()]));
+        } else {
+            let amount = format!("{} in {}", size_text(plan.moves.shard_bytes), stripes(plan.moves.stripes));
+            let rate = size_text(plan.rate_bytes_per_s);
+            let duration = plan.takes_s.map(|seconds| format!("about {} at {rate}/s", span_text(seconds)));
+            lines.extend(labeled("to move", [amount]));
+            lines.extend(labeled("duration", [duration.unwrap_or_else(|| "unknown".to_owned())]));
+            lines.extend(labeled("free space", [format!("{} on other volumes", size_text(plan.free_elsewhere_bytes))]));
+        }
+        lines.extend(labeled("safe", [if plan.safe { "yes" } else { "NO" }.to_owned()]));
+        lines.extend(labeled("checks", plan.reasons.iter().cloned()));
+        lines.join("\n")
+    }
+}
+
+struct DrainStarted<'a> {
+    name: &'a str,
+}
+
+impl Report for DrainStarted<'_> {
+    fn json(&self) -> Value {
+        json!({"draining": self.name})
+    }
+
+    fn text(&self) -> String {
+        format!("Started draining {}. Follow the progress with `pacsvault status --watch`.", self.name)
+    }
+}
+
+struct DrainCompleted<'a> {
+    target: DrainTarget,
+    name: &'a str,
+    elapsed: Duration,
+    layout: &'a Layout,
+}
+
+impl Report for DrainCompleted<'_> {
+    fn json(&self) -> Value {
+        json!({"drained": self.name, "seconds": self.elapsed.as_secs()})
+    }
+
+    fn text(&self) -> String {
+        let Self { target, name, elapsed, layout } = *self;
+        let took = span_text(elapsed.as_secs());
+        let next = match target {
+            DrainTarget::Node(node) => {
+                format!("To remove it, run `pacsvault node remove {} --yes`.", layout.name_of(node))
+            }
+            DrainTarget::Volume(volume) => {
+                format!("Run `pacsvault volume fence {volume} --yes`, then remove it from the node's configuration.")
+            }
+        };
+        format!("Drained {name} in {took}. {next}")
+    }
+}
+
+struct DrainCanceled<'a> {
+    name: &'a str,
+}
+
+impl Report for DrainCanceled<'_> {
+    fn json(&self) -> Value {
+        json!({"undrained": self.name})
+    }
+
+    fn text(&self) -> String {
+        format!("Canceled the drain of {}. It can receive new shards again.", self.name)
+    }
+}
+
+struct NodeRemoved<'a> {
+    node: &'a Node,
+}
+
+impl Report for NodeRemoved<'_> {
+    fn json(&self) -> Value {
+        json!({"removed": self.node.name.as_str(), "node": self.node.id.0})
+    }
+
+    fn text(&self) -> String {
+        format!("Removed node {}. Stop its process; its machine and disks can then be reused.", self.node.name)
+    }
+}
+
+struct NodeDeclaredLost<'a> {
+    node: &'a Node,
+    rebuild_bytes: u64,
+    next_step: &'a str,
+}
+
+impl Report for NodeDeclaredLost<'_> {
+    fn json(&self) -> Value {
+        json!({
+            "declared_lost": self.node.name.as_str(), "node": self.node.id.0, "bytes_to_rebuild": self.rebuild_bytes,
+        })
+    }
+
+    fn text(&self) -> String {
+        let size = size_text(self.rebuild_bytes);
+        format!("Declared node {} lost. Rebuilding {size} on other nodes; {}.", self.node.name, self.next_step)
     }
 }
 
@@ -319,7 +396,7 @@ mod tests {
 
     #[test]
     fn a_plan_says_what_moves_how_long_and_whether_it_is_safe() {
-        let text = plan_words(&plan(true, false), "node east-1", &layout());
+        let text = DrainPreview { plan: &plan(true, false), name: "node east-1", layout: &layout() }.text();
         for word in [
             "Drain plan for node east-1:\n  volumes:     22abababab",
             "2.0 MiB in 8 stripes",
@@ -329,7 +406,10 @@ mod tests {
         ] {
             assert!(text.contains(word), "{word}: {text}");
         }
-        assert!(plan_words(&plan(false, true), "x", &layout()).contains("safe:        NO"));
-        assert_eq!(plan_value(&plan(true, false), "x")["bytes_to_move"], 2 << 20);
+        assert!(
+            DrainPreview { plan: &plan(false, true), name: "x", layout: &layout() }.text().contains("safe:        NO")
+        );
+        let value = DrainPreview { plan: &plan(true, false), name: "x", layout: &layout() }.json();
+        assert_eq!(value["bytes_to_move"], 2 << 20);
     }
 }

@@ -15,7 +15,7 @@ use serde_json::{Map, Value, json};
 use crate::{
     context::Context,
     failure::Failure,
-    output::{Listing, Row, remark, time_text},
+    output::{Listing, Report, Row, remark, time_text},
 };
 
 /// What counted after version `number`: of 0, and of none that is known, nothing but the images.
@@ -171,14 +171,32 @@ pub async fn merge(context: &Context, args: Merge) -> Result<(), Failure> {
         }
         merged.studies.len()
     };
-    let value = json!({"from": args.from, "into": args.into, "undone": args.undo, "studies": changed});
-    context.out.either(&value, || match (changed, args.undo) {
-        (0, false) => format!("No studies found for patient ID {}.", args.from),
-        (0, true) => format!("Patient {} has no studies that were merged from patient {}.", args.into, args.from),
-        (_, false) => format!("Merged patient {} into patient {}. Studies updated: {changed}.", args.from, args.into),
-        (_, true) => format!("Reverted the merge of patient {}. Studies updated: {changed}.", args.from),
-    });
+    context.out.print(&PatientMerge { from: &args.from, into: &args.into, undone: args.undo, studies: changed });
     Ok(())
+}
+
+/// The result of merging two patients, or of reverting a merge.
+struct PatientMerge<'a> {
+    from: &'a str,
+    into: &'a str,
+    undone: bool,
+    studies: usize,
+}
+
+impl Report for PatientMerge<'_> {
+    fn json(&self) -> Value {
+        json!({"from": self.from, "into": self.into, "undone": self.undone, "studies": self.studies})
+    }
+
+    fn text(&self) -> String {
+        let Self { from, into, undone, studies } = *self;
+        match (studies, undone) {
+            (0, false) => format!("No studies found for patient ID {from}."),
+            (0, true) => format!("Patient {into} has no studies that were merged from patient {from}."),
+            (_, false) => format!("Merged patient {from} into patient {into}. Studies updated: {studies}."),
+            (_, true) => format!("Reverted the merge of patient {from}. Studies updated: {studies}."),
+        }
+    }
 }
 
 #[cfg(test)]

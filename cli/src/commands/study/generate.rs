@@ -1,14 +1,16 @@
 //! The `study generate` command, which writes a synthetic study.
 
+use std::path::Path;
+
 use pacsvault_cli_args::Sample;
 use pacsvault_dev::synthetic::{self, Recipe};
 use pacsvault_ports::peer::ErrorCode;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::{
     context::Context,
     failure::Failure,
-    output::{counted, path_text, size_text},
+    output::{Report, counted, path_text, size_text},
 };
 
 /// A synthetic study.
@@ -27,14 +29,29 @@ pub fn run(context: &Context, args: Sample) -> Result<(), Failure> {
     let paths = paths
         .map_err(|error| Failure::failed(ErrorCode::FileError, format!("cannot write the generated study: {error}")))?;
     let study = synthetic::study_uid(recipe);
-    let value = json!({"study": study, "files": paths.len(), "bytes": bytes, "dir": path_text(&args.dir)});
-    context.out.either(&value, || {
-        format!(
-            "Generated study {study} with {} ({}) in {}.\nTo store it, run: pacsvault study put {2}",
-            counted(paths.len(), "file"),
-            size_text(bytes),
-            path_text(&args.dir)
-        )
-    });
+    context.out.print(&StudyGenerated { study, files: paths.len(), size_bytes: bytes, dir: &args.dir });
     Ok(())
+}
+
+struct StudyGenerated<'a> {
+    study: String,
+    files: usize,
+    size_bytes: u64,
+    dir: &'a Path,
+}
+
+impl Report for StudyGenerated<'_> {
+    fn json(&self) -> Value {
+        json!({"study": self.study, "files": self.files, "bytes": self.size_bytes, "dir": path_text(self.dir)})
+    }
+
+    fn text(&self) -> String {
+        let dir = path_text(self.dir);
+        format!(
+            "Generated study {} with {} ({}) in {dir}.\nTo store it, run: pacsvault study put {dir}",
+            self.study,
+            counted(self.files, "file"),
+            size_text(self.size_bytes)
+        )
+    }
 }
