@@ -5,7 +5,7 @@ use pacsvault_model::{
     policy::{ALL, key_pair::S3, kind_of},
     wire::v1,
 };
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::{
     access_key::show_key_pairs,
@@ -14,7 +14,7 @@ use super::{
 use crate::{
     context::Context,
     failure::Failure,
-    output::{done, show},
+    output::{Report, done, show},
 };
 
 pub fn show_grants(context: &Context, grants: &[v1::Grant]) {
@@ -40,10 +40,9 @@ pub async fn run(context: &Context, command: Access) -> Result<(), Failure> {
                 }
                 show_key_pairs(context.out, &policy, &policy.access_keys);
             }
-            policy
-                .blocked
-                .iter()
-                .for_each(|it| context.out.either(&json!({"blocked": it}), || format!("Blocked: {it}")));
+            for subject in &policy.blocked {
+                context.out.print(&BlockedSubject { subject });
+            }
             Ok(())
         }
         Access::Grant { roles, .. } | Access::Revoke(roles) if kind_of(&roles.subject) == S3 => {
@@ -107,4 +106,19 @@ fn withdraw(policy: &mut v1::Policy, gone: &v1::Grant) {
         grant.roles.retain(|role| !gone.roles.contains(role));
     }
     policy.grants.retain(|grant| !grant.roles.is_empty());
+}
+
+/// A subject that is denied all access.
+struct BlockedSubject<'a> {
+    subject: &'a str,
+}
+
+impl Report for BlockedSubject<'_> {
+    fn json(&self) -> Value {
+        json!({"blocked": self.subject})
+    }
+
+    fn text(&self) -> String {
+        format!("Blocked: {}", self.subject)
+    }
 }

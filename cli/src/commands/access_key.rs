@@ -15,13 +15,13 @@ use pacsvault_model::{
 };
 use pacsvault_ports::peer::ErrorCode;
 use pacsvault_view::buckets as told;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::{policy::whole, shared::destructive::destroy};
 use crate::{
     context::Context,
     failure::{Exit, Failure},
-    output::{Out, done, path_text, remark, show},
+    output::{Out, Report, done, path_text, remark, show},
 };
 
 /// IDs and secrets are as long as those of AWS, which some forms insist on. The secret has 238 random bits.
@@ -126,9 +126,7 @@ async fn put_secret(
     let secret = secret_file.map_or_else(|| Ok(drawn(client, SECRET)), read_secret)?;
     policy.access_keys[at].encrypted_secret =
         client.buckets().encrypt_secret(&policy.access_keys[at].id, &secret).await?;
-    let pair = policy.access_keys[at].clone();
-    let mut value = told::key_pair(&pair, &policy);
-    let result = put_in_force(context, client, policy).await;
+    let result = put_in_force(context, client, policy.clone()).await;
     // It may be in force now or later, and then nobody could tell its secret.
     if result
         .as_ref()
@@ -136,22 +134,27 @@ async fn put_secret(
     {
         return result;
     }
-    if context.out.json {
-        value["secret_access_key"] = json!(secret);
-        context.out.value(&value);
-        return result;
+    let key = &policy.access_keys[at];
+    let is_generated = secret_file.is_none();
+    if !context.out.json {
+        print_notes(key, is_generated);
     }
-    let grants =
-        Vec::from_iter(pair.grants.iter().map(|it| format!("{} on bucket {}", it.roles.join(", "), it.bucket)));
-    remark(format!("Access key {} in tenant {} has these roles: {}", pair.name, pair.tenant, grants.join("; ")));
-    if secret_file.is_none() {
+    // The text does not repeat a secret that the operator supplied.
+    if context.out.json || is_generated {
+        context.out.print(&Credentials { key, policy: &policy, secret: &secret });
+    }
+    result
+}
+
+fn print_notes(key: &v1::AccessKey, is_generated: bool) {
+    let grants = Vec::from_iter(key.grants.iter().map(|it| format!("{} on bucket {}", it.roles.join(", "), it.bucket)));
+    remark(format!("Access key {} in tenant {} has these roles: {}", key.name, key.tenant, grants.join("; ")));
+    if is_generated {
         remark(
             "Save the secret access key now; it cannot be displayed again.\n\
              To test it, run: aws --endpoint-url http://GATEWAY:9000 s3 ls\n",
         );
-        context.out.say(format!("export AWS_ACCESS_KEY_ID={}\nexport AWS_SECRET_ACCESS_KEY={secret}", pair.id));
     }
-    result
 }
 
 async fn put_in_force(context: &Context, client: &Client, policy: v1::Policy) -> Result<(), Failure> {
@@ -215,4 +218,23 @@ fn withdraw(grants: &mut Vec<v1::BucketGrant>, bucket: &str, roles: &[String]) -
         );
         Err(Failure::usage(text).hint("grant roles on the required buckets by name, then revoke the wildcard grant"))
     })
+}
+
+/// An access key with its new secret.
+struct Credentials<'a> {
+    key: &'a v1::AccessKey,
+    policy: &'a v1::Policy,
+    secret: &'a str,
+}
+
+impl Report for Credentials<'_> {
+    fn json(&self) -> Value {
+        let mut value = told::key_pair(self.key, self.policy);
+        value["secret_access_key"] = json!(self.secret);
+        value
+    }
+
+    fn text(&self) -> String {
+        format!("export AWS_ACCESS_KEY_ID={}\nexport AWS_SECRET_ACCESS_KEY={}", self.key.id, self.secret)
+    }
 }

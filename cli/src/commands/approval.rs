@@ -7,13 +7,13 @@ use pacsvault_model::{
     wire::v1,
 };
 use pacsvault_ports::peer::ErrorCode;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::shared::erasure::prove_erased;
 use crate::{
     context::Context,
     failure::Failure,
-    output::{done, show, time_text},
+    output::{Report, done, show, time_text},
 };
 
 pub async fn run(context: &Context, command: Approval) -> Result<(), Failure> {
@@ -47,13 +47,11 @@ async fn approve(context: &Context, digest: Option<Digest>, verdict: Option<bool
     let commands =
         approval::commands(requests.first().ok_or_else(gone)?).map_err(|error| Failure::usage(error.to_string()))?;
     let policy = policy.unwrap_or_default();
-    for step in commands.iter().flat_map(|command| described(command, &policy)) {
-        out.either(&json!({"operation": step}), || format!("  {step}"));
+    for description in commands.iter().flat_map(|command| described(command, &policy)) {
+        out.print(&Operation { description });
     }
     let Some(approved) = verdict else {
-        out.either(&json!({"done": false}), || {
-            format!("\nTo approve and execute this request, run `pacsvault approval approve {digest}`.")
-        });
+        out.print(&ApprovalPending { digest });
         return Ok(());
     };
     client
@@ -82,4 +80,34 @@ fn described(command: &Command, policy: &v1::Policy) -> Vec<String> {
         },
         other => format!("{other:?}"),
     }]
+}
+
+/// One operation of an approval request.
+struct Operation {
+    description: String,
+}
+
+impl Report for Operation {
+    fn json(&self) -> Value {
+        json!({"operation": self.description})
+    }
+
+    fn text(&self) -> String {
+        format!("  {}", self.description)
+    }
+}
+
+/// A request that was shown, but neither approved nor declined.
+struct ApprovalPending {
+    digest: Digest,
+}
+
+impl Report for ApprovalPending {
+    fn json(&self) -> Value {
+        json!({"done": false})
+    }
+
+    fn text(&self) -> String {
+        format!("\nTo approve and execute this request, run `pacsvault approval approve {}`.", self.digest)
+    }
 }

@@ -26,7 +26,7 @@ use serde_json::{Value, json};
 use crate::{
     context::Context,
     failure::Failure,
-    output::{counted, path_text, remark, show, time_text},
+    output::{Report, counted, path_text, remark, show, time_text},
 };
 
 /// Rows of one table: a long log is printed in several.
@@ -144,23 +144,6 @@ fn ca_pem(context: &Context) -> Result<String, Failure> {
     })?)
 }
 
-fn print_verified(context: &Context, verified: Verified) {
-    let Verified { checkpoint: signed, omitted, previous_size: earlier } = verified;
-    let (records, time) = (signed.size - omitted, time_text(signed.time_millis));
-    let value = json!({"records": records, "omitted": omitted, "root": signed.root, "signed_at": time, "previous_checkpoint_size": earlier});
-    context.out.either(&value, || {
-        let continues = earlier
-            .map(|size| format!("\nThe log is consistent with the previous checkpoint ({size} records)."))
-            .unwrap_or_default();
-        format!(
-            "Verified {} out of {} against the checkpoint signed at {time}.{continues}\nMerkle root: {}",
-            counted(records, "record"),
-            signed.size,
-            signed.root
-        )
-    });
-}
-
 async fn verify(
     context: &Context,
     file: Option<PathBuf>,
@@ -176,7 +159,7 @@ async fn verify(
         let request = all_audited(context, &client).await?;
         verification.verify_cluster(&client, request, partial, || Bar::new(context)).await?
     };
-    print_verified(context, verified);
+    context.out.print(&verified);
     Ok(())
 }
 
@@ -189,7 +172,7 @@ async fn export(context: &Context, out: Option<PathBuf>, study: Option<Uid>, fir
     let load_ca = || ca_pem(context);
     if let Some(path) = &out {
         let verified = audit::export_to_file(&client, request, path, Bar::new(context), load_ca).await?;
-        print_verified(context, verified);
+        context.out.print(&verified);
     } else {
         let name = Path::new("standard output");
         audit::export(&client, request, io::stdout(), name, Bar::new(context), load_ca).await?;
@@ -215,10 +198,50 @@ async fn forward(context: &Context, args: Forward) -> Result<(), Failure> {
         return Err(error.into());
     }
     let count = forwarder.resend_missing(&args.missing_in, &print_event).await?;
-    context.out.either(&json!({"missing": count}), || {
-        format!("Sent {} that the syslog server was missing.", counted(count, "record"))
-    });
+    context.out.print(&RecordsResent { count });
     Ok(())
+}
+
+impl Report for Verified {
+    fn json(&self) -> Value {
+        json!({
+            "records": verified_records(self), "omitted": self.omitted, "root": self.checkpoint.root,
+            "signed_at": time_text(self.checkpoint.time_millis), "previous_checkpoint_size": self.previous_size,
+        })
+    }
+
+    fn text(&self) -> String {
+        let consistency = self
+            .previous_size
+            .map(|size| format!("\nThe log is consistent with the previous checkpoint ({size} records)."))
+            .unwrap_or_default();
+        format!(
+            "Verified {} out of {} against the checkpoint signed at {}.{consistency}\nMerkle root: {}",
+            counted(verified_records(self), "record"),
+            self.checkpoint.size,
+            time_text(self.checkpoint.time_millis),
+            self.checkpoint.root
+        )
+    }
+}
+
+fn verified_records(verified: &Verified) -> u64 {
+    verified.checkpoint.size - verified.omitted
+}
+
+/// The result of sending the records that a syslog server was missing.
+struct RecordsResent {
+    count: u64,
+}
+
+impl Report for RecordsResent {
+    fn json(&self) -> Value {
+        json!({"missing": self.count})
+    }
+
+    fn text(&self) -> String {
+        format!("Sent {} that the syslog server was missing.", counted(self.count, "record"))
+    }
 }
 
 impl From<audit::Error> for Failure {

@@ -8,14 +8,14 @@ use pacsvault_client::{Client, Config};
 use pacsvault_model::wire::v1;
 use pacsvault_ports::peer::ErrorCode;
 use pacsvault_security::oidc::Login;
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::{net::TcpListener, sync::mpsc, time::timeout};
 
 use super::access::show_grants;
 use crate::{
     context::Context,
     failure::Failure,
-    output::{done, remark},
+    output::{Report, done, remark},
     token_cache::{SavedTokens, token_path},
 };
 
@@ -98,11 +98,20 @@ fn logout(context: &Context) -> Result<(), Failure> {
 
 async fn whoami(context: &Context, client: &Client) -> Result<v1::CheckAccessResponse, Failure> {
     let known = client.call(v1::CheckAccessRequest::default()).await?;
-    let value = json!({"subject": known.subject, "mfa": known.mfa_verified, "grants": known.grants});
-    let factor = if known.mfa_verified { " with recent multi-factor authentication" } else { "" };
-    context.out.either(&value, || format!("Authenticated as {}{factor}. Your roles:", known.subject));
+    context.out.print(&known);
     if !context.out.json {
         show_grants(context, &known.grants);
     }
     Ok(known)
+}
+
+impl Report for v1::CheckAccessResponse {
+    fn json(&self) -> Value {
+        json!({"subject": self.subject, "mfa": self.mfa_verified, "grants": self.grants})
+    }
+
+    fn text(&self) -> String {
+        let factor = if self.mfa_verified { " with recent multi-factor authentication" } else { "" };
+        format!("Authenticated as {}{factor}. Your roles:", self.subject)
+    }
 }

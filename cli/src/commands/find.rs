@@ -12,7 +12,7 @@ use serde_json::{Map, Value, json};
 use crate::{
     context::Context,
     failure::Failure,
-    output::{Listing, Row, counted, remark},
+    output::{Listing, Report, Row, counted, remark},
 };
 
 /// Columns of a table, by what a row is.
@@ -119,7 +119,7 @@ pub async fn run(context: &Context, args: args::Find) -> Result<(), Failure> {
         let total = total.ok_or_else(|| {
             Failure::usage("cannot count instances across multiple series; restrict the query to one series")
         })?;
-        context.out.either(&json!({ "count": total }), || total.to_string());
+        context.out.print(&MatchCount { total });
         return Ok(());
     }
     let more = print(context, &client, find, &args).await?;
@@ -127,6 +127,21 @@ pub async fn run(context: &Context, args: args::Find) -> Result<(), Failure> {
         remark(format!("note: output is limited to {}; use --limit 0 to show all results", counted(args.limit, "row")));
     }
     Ok(())
+}
+
+/// The number of search results.
+struct MatchCount {
+    total: u64,
+}
+
+impl Report for MatchCount {
+    fn json(&self) -> Value {
+        json!({ "count": self.total })
+    }
+
+    fn text(&self) -> String {
+        self.total.to_string()
+    }
 }
 
 /// A search result, and the attributes that the table shows.

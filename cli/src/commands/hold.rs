@@ -11,7 +11,7 @@ use super::shared::{destructive::destroy, retention_status::reached};
 use crate::{
     context::Context,
     failure::Failure,
-    output::{done, dry_run, show, time_text},
+    output::{Report, done, dry_run, show, time_text},
 };
 
 pub const HOLD_FIELDS: [&str; 4] = ["name", "scope", "placed_by", "placed_at"];
@@ -31,10 +31,7 @@ pub async fn run(context: &Context, command: Hold) -> Result<(), Failure> {
                     let reason = reason.clone().unwrap_or_default();
                     client.call(v1::PlaceHoldRequest { scope: extent.clone(), name: name.clone(), reason }).await?;
                 }
-                let verb = if dry_run { "Would place" } else { "Placed" };
-                out.either(&json!({"name": name, "scope": extent, "done": !dry_run}), || {
-                    format!("{verb} legal hold {name} on {extent}")
-                });
+                out.print(&HoldPlaced { name: &name, scope: &extent, dry_run });
             }
         }
         Hold::Release { name, yes } => {
@@ -54,4 +51,22 @@ pub async fn run(context: &Context, command: Hold) -> Result<(), Failure> {
         }
     }
     Ok(())
+}
+
+/// A legal hold that was placed, or that a dry run would place.
+struct HoldPlaced<'a> {
+    name: &'a str,
+    scope: &'a str,
+    dry_run: bool,
+}
+
+impl Report for HoldPlaced<'_> {
+    fn json(&self) -> Value {
+        json!({"name": self.name, "scope": self.scope, "done": !self.dry_run})
+    }
+
+    fn text(&self) -> String {
+        let verb = if self.dry_run { "Would place" } else { "Placed" };
+        format!("{verb} legal hold {} on {}", self.name, self.scope)
+    }
 }

@@ -14,12 +14,12 @@ use pacsvault_cli_args::backup::Reporting;
 use pacsvault_client::Client;
 use pacsvault_model::ids::Tenant;
 use pacsvault_ports::peer::ErrorCode;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::{
     context::Context,
     failure::Failure,
-    output::{Out, counted, remark, size_text},
+    output::{Out, Report, counted, remark, size_text},
 };
 
 /// Between two looks at how far the work is.
@@ -50,8 +50,9 @@ pub async fn watched<T: Send + 'static>(
     bar.finish_and_clear();
     let (count, told) = watch.problems();
     let is_seen = io::stderr().is_terminal() || tracing::enabled!(tracing::Level::INFO);
-    for problem in told.iter().map(|problem| if is_seen { problem.message.clone() } else { log_text(problem) }) {
-        remark(if out.json { json!({"problem": problem}).to_string() } else { format!("problem: {problem}") });
+    for problem in &told {
+        let report = JobProblem { message: if is_seen { problem.message.clone() } else { log_text(problem) } };
+        remark(if out.json { report.json().to_string() } else { report.text() });
     }
     if count > told.len() as u64 && !out.json {
         remark(format!("{} not shown", counted(count - told.len() as u64, "additional problem")));
@@ -103,4 +104,19 @@ pub async fn finish(
         Failure { message: format!("cannot report the job result to the cluster: {}", failure.message), ..failure }
     });
     outcome.and(reported)
+}
+
+/// A problem that a job has found. Both formats go to standard error.
+struct JobProblem {
+    message: String,
+}
+
+impl Report for JobProblem {
+    fn json(&self) -> Value {
+        json!({"problem": self.message})
+    }
+
+    fn text(&self) -> String {
+        format!("problem: {}", self.message)
+    }
 }

@@ -8,11 +8,15 @@ mod snapshots;
 mod status;
 mod test;
 
-use pacsvault_backup::Repository;
+use pacsvault_backup::{Location, Repository};
 use pacsvault_cli_args::backup::{Backup, Repo};
-use serde_json::json;
+use serde_json::{Value, json};
 
-use crate::{context::Context, failure::Failure, output::Out};
+use crate::{
+    context::Context,
+    failure::Failure,
+    output::{Out, Report},
+};
 
 /// Runs one of them.
 pub async fn run(context: &Context, command: Backup) -> Result<(), Failure> {
@@ -32,11 +36,25 @@ pub async fn run(context: &Context, command: Backup) -> Result<(), Failure> {
 fn init(out: Out, repo: &Repo) -> Result<(), Failure> {
     let location = repository::location(repo)?;
     Repository::init(&location, &repository::password(repo)?)?;
-    out.either(&json!({"repository": location.to_string()}), || {
-        format!(
-            "Created a backup repository at {location}.\nKeep a copy of the password off site. The backup cannot be \
-             read without it.\nTo create the first snapshot, run `pacsvault backup run`."
-        )
-    });
+    out.print(&RepositoryCreated { location });
     Ok(())
+}
+
+/// A new backup repository.
+struct RepositoryCreated {
+    location: Location,
+}
+
+impl Report for RepositoryCreated {
+    fn json(&self) -> Value {
+        json!({"repository": self.location.to_string()})
+    }
+
+    fn text(&self) -> String {
+        format!(
+            "Created a backup repository at {}.\nKeep a copy of the password off site. The backup cannot be read \
+             without it.\nTo create the first snapshot, run `pacsvault backup run`.",
+            self.location
+        )
+    }
 }

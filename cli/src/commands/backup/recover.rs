@@ -7,7 +7,7 @@ use std::{sync::Arc, time::Instant};
 
 use pacsvault_backup::{
     facts::{self, Folder, Snapshot},
-    recover::{Copier, State, Sums, Whole},
+    recover::{Copier, Lost, State, Sums, Whole},
 };
 use pacsvault_cli_args::backup::Recover;
 use pacsvault_client::{Client, audit::parse_record};
@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 use crate::{
     context::Context,
     failure::Failure,
-    output::{Out, counted, dry_run, path_text, remark, size_text, time_text},
+    output::{Out, Report, counted, done, dry_run, path_text, remark, size_text, time_text},
     resolve::object::extent,
 };
 
@@ -41,16 +41,15 @@ pub async fn run(context: &Context, args: Recover) -> Result<(), Failure> {
     let whole = if copier.is_recovery { Some(plan_whole(&client, snapshot, &args).await?) } else { None };
     let extents = match &whole {
         Some(Whole { state: State::Ended, .. }) => {
-            out.either(&json!({"done": true}), || format!("Recovery from {name} is already complete."));
-            return Ok(());
+            return done(out, format!("Recovery from {name} is already complete."));
         }
         Some(whole) => whole.extents.clone(),
         None => named(&copier, &args.selection()).await?,
     };
     let planned = copier.plan(&extents).await?;
-    show_plan(out, &name, whole.as_ref(), extents.len(), &planned);
+    out.print(&RecoveryPlan { source: &name, whole: whole.as_ref(), scope_count: extents.len(), sums: &planned });
     if !args.yes {
-        tell_lost(out, &planned);
+        print_unreadable(out, &planned);
         return dry_run(out);
     }
     let began = Instant::now();
@@ -66,7 +65,7 @@ pub async fn run(context: &Context, args: Recover) -> Result<(), Failure> {
         failure => failure.hint("fix the cause, then run the same command again to resume the recovery"),
     })?;
     bar.finish_and_clear();
-    tell_lost(out, &copied);
+    print_unreadable(out, &copied);
     if !copied.lost.is_empty() && !args.skip_damaged {
         let text = format!(
             "cannot complete the recovery: {} in the snapshot cannot be read",
@@ -80,24 +79,10 @@ pub async fn run(context: &Context, args: Recover) -> Result<(), Failure> {
     if let Some(whole) = &whole {
         whole.end().await?;
     }
-    let (seconds, mut value) = (began.elapsed().as_secs_f64(), sums_value(&copied));
-    (value["done"], value["seconds"], value["renumbered"]) = (true.into(), seconds.into(), copied.renumbered.into());
-    out.either(&value, || {
-        let stored = format!(
-            "\nStored {} ({}) in {seconds:.1} s.",
-            counted(copied.versions, "version"),
-            size_text(copied.size_bytes)
-        );
-        match (&whole, copied.renumbered) {
-            (None, _) => stored,
-            (Some(_), 0) => format!("{stored} The cluster is now accepting client requests."),
-            (Some(_), count) => {
-                format!(
-                    "{stored} The cluster is now accepting client requests. Renumbered {}.",
-                    counted(count, "version")
-                )
-            }
-        }
+    out.print(&RecoveryCompleted {
+        sums: &copied,
+        is_whole_cluster: whole.is_some(),
+        seconds: began.elapsed().as_secs_f64(),
     });
     Ok(())
 }
@@ -196,61 +181,130 @@ async fn erased(client: &Client, study: &Extent) -> Result<Option<String>, Failu
     Ok(time)
 }
 
-fn sums_value(sums: &Sums) -> Value {
+fn print_unreadable(out: Out, sums: &Sums) {
+    for lost in &sums.lost {
+        out.print(lost);
+    }
+}
+
+/// The data that a recovery will store.
+struct RecoveryPlan<'a> {
+    source: &'a str,
+    /// The cluster-wide state, unless only some studies and buckets are recovered.
+    whole: Option<&'a Whole>,
+    /// The number of studies and buckets.
+    scope_count: usize,
+    sums: &'a Sums,
+}
+
+impl Report for RecoveryPlan<'_> {
+    fn json(&self) -> Value {
+        let mut plan = sums_json(self.sums);
+        plan["source"] = self.source.into();
+        plan["studies_and_buckets"] = self.scope_count.into();
+        if let Some(whole) = self.whole {
+            plan["cluster"] = whole.cluster.cluster.clone().into();
+            plan["signed_at"] = time_text(whole.signed_millis).into();
+            plan["audit_records"] = whole.records.into();
+            plan["holds"] = whole.holds.len().into();
+            plan["blocked_nodes"] = whole.strangers.clone().into();
+        } else {
+            plan["replaced"] = self.sums.replaced.into();
+        }
+        json!({"plan": plan})
+    }
+
+    fn text(&self) -> String {
+        let Self { source, whole, scope_count, sums } = *self;
+        let mut lines = vec![format!("Recovery plan for {source}:")];
+        lines.push(format!(
+            "  data:       {} ({}) to store in {scope_count} studies and buckets; {} already in the cluster",
+            counted(sums.versions, "version"),
+            size_text(sums.size_bytes),
+            sums.present
+        ));
+        if let Some(whole) = whole {
+            let signed = time_text(whole.signed_millis);
+            let policy = whole.policy.message();
+            let rules: usize = policy.tenants.iter().map(|tenant| tenant.retention_rules.len()).sum();
+            lines.extend([
+                format!("  cluster:    {}, as of {signed}", whole.cluster.cluster),
+                format!("  audit log:  {}, signature verified", counted(whole.records, "record")),
+                format!(
+                    "  retention:  {}, {} and all retention dates",
+                    counted(whole.holds.len(), "legal hold"),
+                    counted(rules, "retention rule")
+                ),
+                format!(
+                    "  policy:     {}; only you have access until the recovery is complete",
+                    counted(policy.grants.len(), "grant")
+                ),
+            ]);
+            if !whole.strangers.is_empty() {
+                lines.push(format!(
+                    "  blocked:    {} (old nodes that are not in this cluster)",
+                    whole.strangers.join(", ")
+                ));
+            }
+        } else {
+            lines.push(format!(
+                "  replaced:   the current version of {}; replaced versions are kept",
+                counted(sums.replaced, "object")
+            ));
+        }
+        lines.join("\n")
+    }
+}
+
+/// The data that a recovery has stored.
+struct RecoveryCompleted<'a> {
+    sums: &'a Sums,
+    is_whole_cluster: bool,
+    seconds: f64,
+}
+
+impl Report for RecoveryCompleted<'_> {
+    fn json(&self) -> Value {
+        let mut value = sums_json(self.sums);
+        value["done"] = true.into();
+        value["seconds"] = self.seconds.into();
+        value["renumbered"] = self.sums.renumbered.into();
+        value
+    }
+
+    fn text(&self) -> String {
+        let mut text = format!(
+            "\nStored {} ({}) in {:.1} s.",
+            counted(self.sums.versions, "version"),
+            size_text(self.sums.size_bytes),
+            self.seconds
+        );
+        if self.is_whole_cluster {
+            text += " The cluster is now accepting client requests.";
+            if self.sums.renumbered > 0 {
+                text += &format!(" Renumbered {}.", counted(self.sums.renumbered, "version"));
+            }
+        }
+        text
+    }
+}
+
+impl Report for Lost {
+    fn json(&self) -> Value {
+        json!({"unreadable": self.path, "reason": self.why})
+    }
+
+    fn text(&self) -> String {
+        format!("Cannot recover {}: {}", self.path, self.why)
+    }
+}
+
+/// Returns the fields that the plan and the result have in common.
+fn sums_json(sums: &Sums) -> Value {
     json!({
         "versions": sums.versions,
         "size_bytes": sums.size_bytes,
         "existing_versions": sums.present,
         "unreadable_files": sums.lost.len(),
     })
-}
-
-fn show_plan(out: Out, name: &str, whole: Option<&Whole>, places: usize, sums: &Sums) {
-    let (mut value, mut lines) = (sums_value(sums), vec![format!("Recovery plan for {name}:")]);
-    (value["source"], value["studies_and_buckets"]) = (name.into(), places.into());
-    lines.push(format!(
-        "  data:       {} ({}) to store in {places} studies and buckets; {} already in the cluster",
-        counted(sums.versions, "version"),
-        size_text(sums.size_bytes),
-        sums.present
-    ));
-    if let Some(whole) = whole {
-        let (signed, policy) = (time_text(whole.signed_millis), whole.policy.message());
-        let rules: usize = policy.tenants.iter().map(|tenant| tenant.retention_rules.len()).sum();
-        lines.extend([
-            format!("  cluster:    {}, as of {signed}", whole.cluster.cluster),
-            format!("  audit log:  {}, signature verified", counted(whole.records, "record")),
-            format!(
-                "  retention:  {}, {} and all retention dates",
-                counted(whole.holds.len(), "legal hold"),
-                counted(rules, "retention rule")
-            ),
-            format!(
-                "  policy:     {}; only you have access until the recovery is complete",
-                counted(policy.grants.len(), "grant")
-            ),
-        ]);
-        if !whole.strangers.is_empty() {
-            lines
-                .push(format!("  blocked:    {} (old nodes that are not in this cluster)", whole.strangers.join(", ")));
-        }
-        (value["cluster"], value["signed_at"]) = (whole.cluster.cluster.clone().into(), signed.into());
-        (value["audit_records"], value["holds"]) = (whole.records.into(), whole.holds.len().into());
-        value["blocked_nodes"] = whole.strangers.clone().into();
-    } else {
-        lines.push(format!(
-            "  replaced:   the current version of {}; replaced versions are kept",
-            counted(sums.replaced, "object")
-        ));
-        value["replaced"] = sums.replaced.into();
-    }
-    out.either(&json!({"plan": value}), || lines.join("\n"));
-}
-
-fn tell_lost(out: Out, sums: &Sums) {
-    for lost in &sums.lost {
-        out.either(&json!({"unreadable": lost.path, "reason": lost.why}), || {
-            format!("Cannot recover {}: {}", lost.path, lost.why)
-        });
-    }
 }

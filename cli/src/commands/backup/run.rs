@@ -9,14 +9,14 @@ use pacsvault_backup::{
 use pacsvault_cli_args::backup::{MAIN, Run};
 use pacsvault_model::{catalog::reports::Kind, ids::Span};
 use pacsvault_ports::peer::ErrorCode;
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::runtime::Handle;
 
 use super::job::{finish, interrupted, only, watched};
 use crate::{
     context::Context,
     failure::{Exit, Failure},
-    output::{Out, counted, remark, size_text},
+    output::{Out, Report, counted, remark, size_text},
 };
 
 /// Makes a snapshot, and tells the cluster.
@@ -40,42 +40,24 @@ pub async fn run(context: &Context, args: Run) -> Result<(), Failure> {
     let saved = watched(context.out, &job.watch, move |watch| {
         Ok(super::repository::open(&repo)?.run(&reader, &runtime, &options, watch)?)
     });
-    let outcome = saved.await.and_then(|saved| tell(context.out, &saved, &job));
+    let outcome = saved.await.and_then(|saved| conclude(context.out, &saved, &job));
     let ended = finish(&job, Some(&client), &args.reporting, outcome).await;
     stopper.abort();
     ended
 }
 
-/// Prints what was done. Answers the detail of the report.
-fn tell(out: Out, saved: &Saved, job: &Job) -> Result<String, Failure> {
-    let (about, id, watch) = (&saved.about, &saved.id[..8], &job.watch);
-    let (read, read_bytes) = (watch.objects.load(Relaxed), watch.size_bytes.load(Relaxed));
-    let (reused, reused_bytes) = (about.objects.saturating_sub(read), about.size_bytes.saturating_sub(read_bytes));
-    let holds = format!(
-        "{} in {} ({})",
-        counted(about.objects, "version"),
-        if about.studies == 1 { "1 study".to_owned() } else { format!("{} studies", about.studies) },
-        size_text(about.size_bytes)
-    );
-    let value = json!({
-        "snapshot": saved.id, "parent": saved.parent, "complete": about.complete, "shrunk": saved.has_shrunk,
-        "tenants": about.tenants, "studies": about.studies, "objects": about.objects, "bytes": about.size_bytes,
-        "changed_studies_and_buckets": saved.changed,
-        "read_objects": read, "read_bytes": read_bytes, "reused_objects": reused,
-        "reused_bytes": reused_bytes, "added_bytes": about.added_bytes, "duration_ms": job.took_ms(),
-    });
-    out.either(&value, || {
-        [
-            format!("Created {}snapshot {id} with {holds}", if about.complete { "" } else { "INCOMPLETE " }),
-            format!("  changed:   {} studies and buckets", saved.changed),
-            format!("  read:      {} ({})", counted(read, "version"), size_text(read_bytes)),
-            format!("  reused:    {} ({})", counted(reused, "version"), size_text(reused_bytes)),
-            format!("  added:     {} to the repository", size_text(about.added_bytes)),
-            format!("  duration:  {}", Span(job.took_ms())),
-        ]
-        .join("\n")
-    });
-    if !about.complete {
+/// Prints the snapshot, and fails if it is incomplete or has shrunk. Returns the detail for the job report.
+fn conclude(out: Out, saved: &Saved, job: &Job) -> Result<String, Failure> {
+    let watch = &job.watch;
+    let report = SnapshotCreated {
+        saved,
+        read_objects: watch.objects.load(Relaxed),
+        read_bytes: watch.size_bytes.load(Relaxed),
+        duration_ms: job.took_ms(),
+    };
+    out.print(&report);
+    let id = report.short_id();
+    if !saved.about.complete {
         let why = match watch.problems().0 {
             0 => "the backup was interrupted".to_owned(),
             count => format!("found {}", counted(count, "problem")),
@@ -86,5 +68,65 @@ fn tell(out: Out, saved: &Saved, job: &Job) -> Result<String, Failure> {
         let text = format!("snapshot {id} is complete, but is less than half the size of an earlier snapshot");
         return Err(Failure::failed(ErrorCode::BackupShrunk, text));
     }
-    Ok(format!("snapshot {id}: {holds}"))
+    Ok(format!("snapshot {id}: {}", report.contents()))
+}
+
+/// A new snapshot, and the work that it took.
+struct SnapshotCreated<'a> {
+    saved: &'a Saved,
+    read_objects: u64,
+    read_bytes: u64,
+    duration_ms: u64,
+}
+
+impl SnapshotCreated<'_> {
+    fn short_id(&self) -> &str {
+        &self.saved.id[..8]
+    }
+
+    fn reused_objects(&self) -> u64 {
+        self.saved.about.objects.saturating_sub(self.read_objects)
+    }
+
+    fn reused_bytes(&self) -> u64 {
+        self.saved.about.size_bytes.saturating_sub(self.read_bytes)
+    }
+
+    fn contents(&self) -> String {
+        let about = &self.saved.about;
+        format!(
+            "{} in {} ({})",
+            counted(about.objects, "version"),
+            if about.studies == 1 { "1 study".to_owned() } else { format!("{} studies", about.studies) },
+            size_text(about.size_bytes)
+        )
+    }
+}
+
+impl Report for SnapshotCreated<'_> {
+    fn json(&self) -> Value {
+        let saved = self.saved;
+        let about = &saved.about;
+        json!({
+            "snapshot": saved.id, "parent": saved.parent, "complete": about.complete, "shrunk": saved.has_shrunk,
+            "tenants": about.tenants, "studies": about.studies, "objects": about.objects, "bytes": about.size_bytes,
+            "changed_studies_and_buckets": saved.changed,
+            "read_objects": self.read_objects, "read_bytes": self.read_bytes, "reused_objects": self.reused_objects(),
+            "reused_bytes": self.reused_bytes(), "added_bytes": about.added_bytes, "duration_ms": self.duration_ms,
+        })
+    }
+
+    fn text(&self) -> String {
+        let about = &self.saved.about;
+        let state = if about.complete { "" } else { "INCOMPLETE " };
+        [
+            format!("Created {state}snapshot {} with {}", self.short_id(), self.contents()),
+            format!("  changed:   {} studies and buckets", self.saved.changed),
+            format!("  read:      {} ({})", counted(self.read_objects, "version"), size_text(self.read_bytes)),
+            format!("  reused:    {} ({})", counted(self.reused_objects(), "version"), size_text(self.reused_bytes())),
+            format!("  added:     {} to the repository", size_text(about.added_bytes)),
+            format!("  duration:  {}", Span(self.duration_ms)),
+        ]
+        .join("\n")
+    }
 }

@@ -27,7 +27,7 @@ use super::job::{finish, only, undamaged, watched};
 use crate::{
     context::Context,
     failure::Failure,
-    output::{Out, counted, dry_run, path_text, remark, show, size_text},
+    output::{Out, Report, counted, dry_run, path_text, remark, show, size_text},
 };
 
 const COLUMNS: [&str; 7] = ["id", "time", "state", "tenants", "studies", "size", "added"];
@@ -61,15 +61,14 @@ pub async fn verify(context: &Context, args: Verify) -> Result<(), Failure> {
     .await;
     let outcome = verified.and_then(|entry| {
         undamaged(watch, ErrorCode::BackupCorrupt, "the repository is corrupt")?;
-        let (objects, bytes) = (watch.objects.load(Relaxed), watch.size_bytes.load(Relaxed));
-        let read = match data {
-            None => "file contents were not read".to_owned(),
-            Some(_) => format!("verified the digests of {} ({})", counted(objects, "version"), size_text(bytes)),
+        let report = SnapshotVerified {
+            entry: &entry,
+            has_read_data: data.is_some(),
+            objects: watch.objects.load(Relaxed),
+            size_bytes: watch.size_bytes.load(Relaxed),
         };
-        let detail = format!("No corruption found: snapshot {} contains all of its files; {read}", entry.short_id());
-        let value = json!({"ok": true, "snapshot": entry.id, "read_objects": objects, "read_bytes": bytes});
-        context.out.either(&value, || detail.clone());
-        Ok(detail)
+        context.out.print(&report);
+        Ok(report.text())
     });
     finish(&job, client.as_ref(), &args.reporting, outcome).await
 }
@@ -100,14 +99,11 @@ pub async fn restore(context: &Context, args: Restore) -> Result<(), Failure> {
         Ok(entry.clone())
     });
     let entry = restored.await?;
-    let (objects, bytes) = (watch.objects.load(Relaxed), watch.size_bytes.load(Relaxed));
-    context.out.either(&json!({"snapshot": entry.id, "objects": objects, "bytes": bytes, "directory": to}), || {
-        let (files, size) = (counted(objects, "file"), size_text(bytes));
-        format!(
-            "Restored and verified {files} ({size}) from snapshot {} ({}) in {to}",
-            entry.short_id(),
-            Date(entry.time)
-        )
+    context.out.print(&SnapshotRestored {
+        entry: &entry,
+        directory: &to,
+        objects: watch.objects.load(Relaxed),
+        size_bytes: watch.size_bytes.load(Relaxed),
     });
     undamaged(&watch, ErrorCode::BackupCorrupt, "cannot restore all files")
 }
@@ -170,13 +166,88 @@ pub fn forget(out: Out, args: &Forget) -> Result<(), Failure> {
     }
     let doomed = Vec::from_iter(planned().filter(|(_, verdict)| verdict.kept.is_none()).map(|(entry, _)| entry));
     let pruned = repository.forget(&doomed, args.grace)?;
-    let (freed, waiting) = (pruned.freed_bytes, pruned.waiting_bytes);
-    out.either(&json!({"done": true, "removed": doomed.len(), "freed_bytes": freed, "pending_bytes": waiting}), || {
-        let (removed, freed, waiting) = (counted(doomed.len(), "snapshot"), size_text(freed), size_text(waiting));
-        format!(
-            "\nRemoved {removed} and freed {freed}. To free another {waiting}, run this command again after {}.",
-            span(args.grace)
-        )
+    out.print(&SnapshotsRemoved {
+        count: doomed.len(),
+        freed_bytes: pruned.freed_bytes,
+        pending_bytes: pruned.waiting_bytes,
+        grace: span(args.grace),
     });
     Ok(())
+}
+
+/// A snapshot in which verification found no corruption.
+struct SnapshotVerified<'a> {
+    entry: &'a Entry,
+    has_read_data: bool,
+    objects: u64,
+    size_bytes: u64,
+}
+
+impl Report for SnapshotVerified<'_> {
+    fn json(&self) -> Value {
+        json!({"ok": true, "snapshot": self.entry.id, "read_objects": self.objects, "read_bytes": self.size_bytes})
+    }
+
+    fn text(&self) -> String {
+        let read = if self.has_read_data {
+            format!("verified the digests of {} ({})", counted(self.objects, "version"), size_text(self.size_bytes))
+        } else {
+            "file contents were not read".to_owned()
+        };
+        format!("No corruption found: snapshot {} contains all of its files; {read}", self.entry.short_id())
+    }
+}
+
+/// The files that were restored from a snapshot.
+struct SnapshotRestored<'a> {
+    entry: &'a Entry,
+    directory: &'a str,
+    objects: u64,
+    size_bytes: u64,
+}
+
+impl Report for SnapshotRestored<'_> {
+    fn json(&self) -> Value {
+        json!({
+            "snapshot": self.entry.id, "objects": self.objects, "bytes": self.size_bytes, "directory": self.directory,
+        })
+    }
+
+    fn text(&self) -> String {
+        format!(
+            "Restored and verified {} ({}) from snapshot {} ({}) in {}",
+            counted(self.objects, "file"),
+            size_text(self.size_bytes),
+            self.entry.short_id(),
+            Date(self.entry.time),
+            self.directory
+        )
+    }
+}
+
+/// The result of removing snapshots.
+struct SnapshotsRemoved {
+    count: usize,
+    freed_bytes: u64,
+    /// The space that can be freed after the grace period.
+    pending_bytes: u64,
+    grace: Span,
+}
+
+impl Report for SnapshotsRemoved {
+    fn json(&self) -> Value {
+        json!({
+            "done": true, "removed": self.count, "freed_bytes": self.freed_bytes, "pending_bytes": self.pending_bytes,
+        })
+    }
+
+    fn text(&self) -> String {
+        format!(
+            "\nRemoved {} and freed {}. To free another {}, run this command again after {}.",
+            counted(self.count, "snapshot"),
+            size_text(self.freed_bytes),
+            size_text(self.pending_bytes),
+            self.grace
+        )
+    }
 }

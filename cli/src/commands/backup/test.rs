@@ -18,14 +18,14 @@ use pacsvault_client::Client;
 use pacsvault_media::Medium;
 use pacsvault_model::catalog::reports::Kind;
 use pacsvault_ports::peer::ErrorCode;
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::runtime::Handle;
 
 use super::job::{finish, interrupted, undamaged, watched};
 use crate::{
     context::Context,
     failure::Failure,
-    output::{Out, counted, path_text, size_text},
+    output::{Out, Report, counted, path_text, size_text},
 };
 
 /// Under this name the drills of all media are reported: each has its own date in the register, and most lie in a safe.
@@ -106,19 +106,14 @@ impl Run {
                 }
                 Target::Medium(dir) => Source::medium(dir)?,
             };
-            Ok(tester.run(&source, reader, watch, |result| print_study(out, &own_name, &result))?.to_string())
+            let print_study = |result| out.print(&StudyRestored { source_name: &own_name, result });
+            Ok(tester.run(&source, reader, watch, print_study)?.to_string())
         })
         .await;
         let what = format!("the restore test of {name} failed");
         let outcome =
             tried.and_then(|detail| undamaged(&one.watch, ErrorCode::RestoreTestFailed, &what).map(|()| detail));
-        let (took_ms, words) = (one.took_ms(), outcome.as_ref().unwrap_or_else(|failure| &failure.message));
-        self.out.either(&json!({"name": name, "ok": outcome.is_ok(), "duration_ms": took_ms}), || {
-            format!(
-                "Restore test of {name} {} in {took_ms} ms: {words}",
-                if outcome.is_ok() { "passed" } else { "FAILED" }
-            )
-        });
+        self.out.print(&TestResult { source_name: &name, outcome: &outcome, duration_ms: one.took_ms() });
         all.objects.fetch_add(one.watch.objects.load(Relaxed), Relaxed);
         all.size_bytes.fetch_add(one.watch.size_bytes.load(Relaxed), Relaxed);
         if let (true, Some(client), Err(Failure { code: ErrorCode::RestoreTestFailed, .. })) =
@@ -138,18 +133,54 @@ fn find_reader() -> Result<Reader, Failure> {
     })
 }
 
-fn print_study(out: Out, name: &str, result: &StudyResult) {
-    let StudyResult { study, selected_as, ok, files, size_bytes, restore_duration } = result;
-    let took_ms = restore_duration.as_millis();
-    let value = json!({
-        "name": name, "study": study.to_string(), "selected_as": selected_as, "ok": ok, "files": files,
-        "bytes": size_bytes, "restore_duration_ms": took_ms,
-    });
-    out.either(&value, || {
-        let reasons = selected_as.join(" and ");
-        let files = counted(*files, "file");
-        format!("{name}: restored the {reasons} study {study} ({files}, {}) in {took_ms} ms", size_text(*size_bytes))
-    });
+/// One study that a restore test has restored.
+struct StudyRestored<'a> {
+    source_name: &'a str,
+    result: StudyResult,
+}
+
+impl Report for StudyRestored<'_> {
+    fn json(&self) -> Value {
+        let StudyResult { study, selected_as, ok, files, size_bytes, restore_duration } = &self.result;
+        json!({
+            "name": self.source_name, "study": study.to_string(), "selected_as": selected_as, "ok": ok, "files": files,
+            "bytes": size_bytes, "restore_duration_ms": restore_duration.as_millis(),
+        })
+    }
+
+    fn text(&self) -> String {
+        let result = &self.result;
+        format!(
+            "{}: restored the {} study {} ({}, {}) in {} ms",
+            self.source_name,
+            result.selected_as.join(" and "),
+            result.study,
+            counted(result.files, "file"),
+            size_text(result.size_bytes),
+            result.restore_duration.as_millis()
+        )
+    }
+}
+
+/// The result of the restore test of one repository or medium.
+struct TestResult<'a> {
+    source_name: &'a str,
+    outcome: &'a Result<String, Failure>,
+    duration_ms: u64,
+}
+
+impl Report for TestResult<'_> {
+    fn json(&self) -> Value {
+        json!({"name": self.source_name, "ok": self.outcome.is_ok(), "duration_ms": self.duration_ms})
+    }
+
+    fn text(&self) -> String {
+        let (verdict, detail) = match self.outcome {
+            Ok(detail) => ("passed", detail),
+            Err(failure) => ("FAILED", &failure.message),
+        };
+        format!("Restore test of {} {verdict} in {} ms: {detail}", self.source_name, self.duration_ms)
+    }
 }
 
 impl From<Error> for Failure {

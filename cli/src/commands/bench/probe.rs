@@ -2,18 +2,22 @@
 
 use std::time::Duration;
 
-use pacsvault_bench::probe::{self, Report};
+use pacsvault_bench::probe;
 use pacsvault_cli_args::Probe;
 use pacsvault_ports::peer::ErrorCode;
-use serde_json::json;
+use serde_json::{Value, json};
 
-use crate::{context::Context, failure::Failure, output::remark};
+use crate::{
+    context::Context,
+    failure::Failure,
+    output::{Report, remark},
+};
 
 /// Runs until told to stop.
 pub async fn run(context: &Context, args: Probe) -> Result<(), Failure> {
     let client = context.connect()?;
     let report = probe::run(&client, &args.study, args.interval, stop_requested(args.duration)).await?;
-    print_report(context, &report);
+    context.out.print(&report);
     if !context.out.json {
         let study = &args.study;
         remark(format!(
@@ -65,17 +69,22 @@ async fn stop_requested(duration: Option<Duration>) {
     }
 }
 
-fn print_report(context: &Context, report: &Report) {
-    let Report { writes, reads, took } = report;
-    let write_gap = writes.gap.as_millis();
-    let read_gap = reads.gap.as_millis();
-    let value = json!({
-        "writes": writes.done, "reads": reads.done, "write_errors": writes.errors, "read_errors": reads.errors,
-        "write_gap_ms": u64::try_from(write_gap).unwrap_or(u64::MAX),
-        "read_gap_ms": u64::try_from(read_gap).unwrap_or(u64::MAX), "mismatched_reads": reads.wrong,
-        "seconds": took.as_secs_f64(), "first_write_error": writes.first_error, "first_read_error": reads.first_error,
-    });
-    context.out.either(&value, || {
+impl Report for probe::Report {
+    fn json(&self) -> Value {
+        let Self { writes, reads, took } = self;
+        json!({
+            "writes": writes.done, "reads": reads.done, "write_errors": writes.errors, "read_errors": reads.errors,
+            "write_gap_ms": u64::try_from(writes.gap.as_millis()).unwrap_or(u64::MAX),
+            "read_gap_ms": u64::try_from(reads.gap.as_millis()).unwrap_or(u64::MAX), "mismatched_reads": reads.wrong,
+            "seconds": took.as_secs_f64(), "first_write_error": writes.first_error,
+            "first_read_error": reads.first_error,
+        })
+    }
+
+    fn text(&self) -> String {
+        let Self { writes, reads, .. } = self;
+        let write_gap = writes.gap.as_millis();
+        let read_gap = reads.gap.as_millis();
         let mut lines = vec![
             format!("writes {:>7}  errors {:>4}  longest interruption {write_gap} ms", writes.done, writes.errors),
             format!(
@@ -87,5 +96,5 @@ fn print_report(context: &Context, report: &Report) {
             lines.extend(error.iter().map(|error| format!("first {what} error: {error}")));
         }
         lines.join("\n")
-    });
+    }
 }

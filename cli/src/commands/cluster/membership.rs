@@ -6,19 +6,19 @@ use pacsvault_admin::discovery::{self, Found, Inconclusive};
 use pacsvault_cli_args::Membership;
 use pacsvault_client::{Client, config::check_endpoint};
 use pacsvault_model::layout::{
-    Profile,
+    Node, Profile,
     plan::{check_possible, defaults_for},
 };
 use pacsvault_ports::peer::{Call, ErrorCode, InitCluster, JoinVia, Joined, PeerExt, Target, TransferLeader};
 use pacsvault_runtime::wall_now;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::plan;
 use crate::{
     commands::shared::keyring,
     context::Context,
     failure::Failure,
-    output::{done, remark},
+    output::{Report, done, remark},
     resolve,
 };
 
@@ -92,14 +92,8 @@ async fn member(
 ) -> Result<(), Failure> {
     check_endpoint(address)?;
     let target = Target { address: address.to_owned(), name: None };
-    let Joined { node, cluster, incarnation } = client.peer().ask(&target, request, CHANGE_WITHIN).await?;
-    let value = json!({
-        "node": node.0, "cluster": cluster.to_string(), "incarnation": incarnation.to_string(), "address": address,
-    });
-    context.out.either(&value, || {
-        let text = format!("{address} is now node {node} of cluster {cluster}.");
-        if next.is_empty() { text } else { format!("{text}\n{next}") }
-    });
+    let joined = client.peer().ask(&target, request, CHANGE_WITHIN).await?;
+    context.out.print(&NodeJoined { joined, address, next_step: next });
     Ok(())
 }
 
@@ -117,9 +111,44 @@ async fn transfer(context: &Context, client: &Client, node: &str) -> Result<(), 
         }
         None => client.coordinator().ask(request).await?,
     };
-    let value = json!({"to": found.name.as_str(), "node": found.id.0});
-    context.out.either(&value, || {
-        format!("Requested a leadership transfer to {}. Check the result with `pacsvault status`.", found.name)
-    });
+    context.out.print(&TransferRequested { to: found });
     Ok(())
+}
+
+/// A node that has created or joined a cluster.
+struct NodeJoined<'a> {
+    joined: Joined,
+    address: &'a str,
+    /// Advice for the operator, which can be empty.
+    next_step: &'a str,
+}
+
+impl Report for NodeJoined<'_> {
+    fn json(&self) -> Value {
+        let Joined { node, cluster, incarnation } = &self.joined;
+        json!({
+            "node": node.0, "cluster": cluster.to_string(), "incarnation": incarnation.to_string(),
+            "address": self.address,
+        })
+    }
+
+    fn text(&self) -> String {
+        let text = format!("{} is now node {} of cluster {}.", self.address, self.joined.node, self.joined.cluster);
+        if self.next_step.is_empty() { text } else { format!("{text}\n{}", self.next_step) }
+    }
+}
+
+/// A leadership transfer that was requested, but may not be complete.
+struct TransferRequested<'a> {
+    to: &'a Node,
+}
+
+impl Report for TransferRequested<'_> {
+    fn json(&self) -> Value {
+        json!({"to": self.to.name.as_str(), "node": self.to.id.0})
+    }
+
+    fn text(&self) -> String {
+        format!("Requested a leadership transfer to {}. Check the result with `pacsvault status`.", self.to.name)
+    }
 }

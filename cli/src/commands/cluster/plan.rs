@@ -11,7 +11,11 @@ use pacsvault_model::{
 use pacsvault_ports::peer::ErrorCode;
 use serde_json::{Value, json};
 
-use crate::{context::Context, failure::Failure, output::failures};
+use crate::{
+    context::Context,
+    failure::Failure,
+    output::{Report, failures},
+};
 
 /// Judges profiles on the topology that was named, or on the live one.
 pub async fn run(context: &Context, args: args::Plan) -> Result<(), Failure> {
@@ -29,20 +33,14 @@ pub async fn run(context: &Context, args: args::Plan) -> Result<(), Failure> {
         let text = "no built-in profile is available: redundancy requires at least two storage nodes";
         return Err(Failure::failed(ErrorCode::ProfileNotFound, text).hint("add a node or, preferably, a site"));
     }
-    let plans: Vec<Result<Plan, Impossible>> = profiles.iter().map(|profile| Plan::of(profile, &topology)).collect();
-    if context.out.json {
-        plans.iter().zip(&profiles).for_each(|(plan, profile)| context.out.value(&value(plan, profile)));
-    } else {
-        let texts: Vec<String> = plans
-            .iter()
-            .map(|plan| match plan {
-                Ok(plan) => plan.to_string(),
-                Err(impossible) => impossible.to_string(),
-            })
-            .collect();
-        context.out.say(texts.join("\n\n"));
+    let plans: Vec<ProfilePlan> = profiles.iter().map(|profile| ProfilePlan::new(profile, &topology)).collect();
+    for (index, plan) in plans.iter().enumerate() {
+        if index > 0 && !context.out.json {
+            context.out.say("");
+        }
+        context.out.print(plan);
     }
-    let impossible = plans.iter().filter(|plan| plan.is_err()).count();
+    let impossible = plans.iter().filter(|plan| plan.outcome.is_err()).count();
     if impossible == 0 {
         return Ok(());
     }
@@ -68,38 +66,61 @@ fn site(name: &str) -> Result<SiteName, Failure> {
     name.parse().map_err(|error| Failure::usage(format!("{error}")))
 }
 
-fn value(plan: &Result<Plan, Impossible>, profile: &Profile) -> Value {
-    let mut value = json!({
-        "profile": profile.name.as_str(), "version": profile.version, "code": profile.code.to_string(),
-        "durability_target": profile.durability_target.to_string(), "minimum_durability": profile.minimum_durability.to_string(), "achievable": plan.is_ok(),
-    });
-    match plan {
-        Err(impossible) => value["reason"] = json!(impossible.to_string()),
-        Ok(plan) => {
-            let shards: Vec<Value> = plan
-                .shards
-                .iter()
-                .map(|(site, nodes, shards)| json!({"site": site.as_str(), "nodes": nodes, "shards": shards}))
-                .collect();
-            let away: Vec<Value> = plan
-                .away
-                .iter()
-                .map(|(away, writes)| {
-                    let (outcome, survives) = match writes {
-                        Writes::Full => ("fully-redundant", Vec::new()),
-                        Writes::Degraded(claims) => ("degraded", failures(claims)),
-                        Writes::Refused(claims) => ("rejected", failures(claims)),
-                    };
-                    json!({"failure": away.to_string(), "writes": outcome, "survives": survives})
-                })
-                .collect();
-            value["overhead_percent"] = json!(plan.overhead_percent());
-            value["survives"] = json!(failures(&plan.survives));
-            value["shards"] = json!(shards);
-            value["outages"] = json!(away);
+/// The plan of one profile on a topology, or the reason why there is none.
+struct ProfilePlan<'a> {
+    profile: &'a Profile,
+    outcome: Result<Plan, Impossible>,
+}
+
+impl<'a> ProfilePlan<'a> {
+    fn new(profile: &'a Profile, topology: &Topology) -> Self {
+        Self { profile, outcome: Plan::of(profile, topology) }
+    }
+}
+
+impl Report for ProfilePlan<'_> {
+    fn json(&self) -> Value {
+        let Self { profile, outcome } = self;
+        let mut value = json!({
+            "profile": profile.name.as_str(), "version": profile.version, "code": profile.code.to_string(),
+            "durability_target": profile.durability_target.to_string(),
+            "minimum_durability": profile.minimum_durability.to_string(), "achievable": outcome.is_ok(),
+        });
+        match outcome {
+            Err(impossible) => value["reason"] = json!(impossible.to_string()),
+            Ok(plan) => {
+                let shards: Vec<Value> = plan
+                    .shards
+                    .iter()
+                    .map(|(site, nodes, shards)| json!({"site": site.as_str(), "nodes": nodes, "shards": shards}))
+                    .collect();
+                let away: Vec<Value> = plan
+                    .away
+                    .iter()
+                    .map(|(away, writes)| {
+                        let (outcome, survives) = match writes {
+                            Writes::Full => ("fully-redundant", Vec::new()),
+                            Writes::Degraded(claims) => ("degraded", failures(claims)),
+                            Writes::Refused(claims) => ("rejected", failures(claims)),
+                        };
+                        json!({"failure": away.to_string(), "writes": outcome, "survives": survives})
+                    })
+                    .collect();
+                value["overhead_percent"] = json!(plan.overhead_percent());
+                value["survives"] = json!(failures(&plan.survives));
+                value["shards"] = json!(shards);
+                value["outages"] = json!(away);
+            }
+        }
+        value
+    }
+
+    fn text(&self) -> String {
+        match &self.outcome {
+            Ok(plan) => plan.to_string(),
+            Err(impossible) => impossible.to_string(),
         }
     }
-    value
 }
 
 #[cfg(test)]
@@ -110,8 +131,7 @@ mod tests {
     fn three_sites_of_two_nodes_get_four_plus_two() {
         let topology = topology(&[2, 2, 2], false).expect("valid");
         let standard = &defaults_for(&topology)[0];
-        let plan = Plan::of(standard, &topology);
-        let value = value(&plan, standard);
+        let value = ProfilePlan::new(standard, &topology).json();
         assert_eq!(value["code"], "4+2");
         assert_eq!(value["achievable"], true);
         assert_eq!(value["durability_target"], "any one site");

@@ -16,12 +16,13 @@ use pacsvault_view::{
     json,
     text::{labeled, volume_name},
 };
+use serde_json::Value;
 
 use crate::{
     commands::shared::health::{data_amount, stripes, tiers_words},
     context::Context,
     failure::Failure,
-    output::{size_text, span_text},
+    output::{Report, size_text, span_text},
     resolve,
 };
 
@@ -53,7 +54,7 @@ pub async fn run(context: &Context, args: args::WhatIf) -> Result<(), Failure> {
             .collect::<Result<_, Failure>>()?,
     };
     let answer = retry::during_election(async || client.admin().what_if(loss.clone()).await).await?;
-    context.out.either(&json::what_if(&answer, &layout), || words(&answer, &layout));
+    context.out.print(&Simulation { answer: &answer, layout: &layout });
     conclude(&answer)
 }
 
@@ -67,33 +68,46 @@ fn conclude(answer: &Answer) -> Result<(), Failure> {
         .hint("this was only a simulation; `pacsvault cluster plan` shows which failures each profile tolerates"))
 }
 
+/// The predicted effects of a failure.
+struct Simulation<'a> {
+    answer: &'a Answer,
+    layout: &'a Layout,
+}
+
+impl Report for Simulation<'_> {
+    fn json(&self) -> Value {
+        json::what_if(self.answer, self.layout)
+    }
+
+    fn text(&self) -> String {
+        let Self { answer, layout } = *self;
+        let lost_nodes: Vec<String> = answer.nodes_lost.iter().map(|node| layout.name_of(*node)).collect();
+        let lost_nodes = if lost_nodes.is_empty() { "none".to_owned() } else { lost_nodes.join(", ") };
+        let reads = if answer.all_readable { "all data remains readable" } else { "some data becomes UNREADABLE" };
+        let durability = [
+            format!("{} at or above the durability target", data_amount(answer.within_contract)),
+            format!("{} below the durability target", data_amount(answer.below_contract)),
+        ];
+        let (remaining, total) = answer.voters;
+        let quorum = if answer.quorum { "maintained" } else { "LOST" };
+
+        let mut lines = vec![format!("Simulated loss of {}:", lost_words(answer, layout))];
+        lines.extend(labeled("nodes lost", [lost_nodes]));
+        lines.extend(labeled("reads", [reads.to_owned()]));
+        lines.extend(tiers_words(&answer.by_tier));
+        lines.extend(labeled("durability", durability));
+        lines.extend(labeled("quorum", [format!("{quorum} ({remaining} of {total} voters remain)")]));
+        lines.extend(labeled("new writes", answer.writes.iter().map(writes_words)));
+        lines.extend(labeled("rebuild", repair_words(answer)));
+        lines.join("\n")
+    }
+}
+
 fn lost_words(answer: &Answer, layout: &Layout) -> String {
     let sites = answer.loss.sites.iter().map(|site| format!("site {site}"));
     let nodes = answer.loss.nodes.iter().map(|node| format!("node {}", layout.name_of(*node)));
     let volumes = answer.loss.volumes.iter().map(|volume| format!("volume {}", volume_name(layout, *volume)));
     sites.chain(nodes).chain(volumes).collect::<Vec<_>>().join(", ")
-}
-
-fn words(answer: &Answer, layout: &Layout) -> String {
-    let lost_nodes: Vec<String> = answer.nodes_lost.iter().map(|node| layout.name_of(*node)).collect();
-    let lost_nodes = if lost_nodes.is_empty() { "none".to_owned() } else { lost_nodes.join(", ") };
-    let reads = if answer.all_readable { "all data remains readable" } else { "some data becomes UNREADABLE" };
-    let durability = [
-        format!("{} at or above the durability target", data_amount(answer.within_contract)),
-        format!("{} below the durability target", data_amount(answer.below_contract)),
-    ];
-    let (remaining, total) = answer.voters;
-    let quorum = if answer.quorum { "maintained" } else { "LOST" };
-
-    let mut lines = vec![format!("Simulated loss of {}:", lost_words(answer, layout))];
-    lines.extend(labeled("nodes lost", [lost_nodes]));
-    lines.extend(labeled("reads", [reads.to_owned()]));
-    lines.extend(tiers_words(&answer.by_tier));
-    lines.extend(labeled("durability", durability));
-    lines.extend(labeled("quorum", [format!("{quorum} ({remaining} of {total} voters remain)")]));
-    lines.extend(labeled("new writes", answer.writes.iter().map(writes_words)));
-    lines.extend(labeled("rebuild", repair_words(answer)));
-    lines.join("\n")
 }
 
 fn writes_words(writes: &WritesUnder) -> String {
@@ -166,7 +180,7 @@ mod tests {
     #[test]
     fn words_and_json_tell_the_same() {
         let layout = layout();
-        let text = words(&answer(true), &layout);
+        let text = Simulation { answer: &answer(true), layout: &layout }.text();
         for word in [
             "site east, node west-1",
             "7, east-1, west-1",
@@ -177,9 +191,9 @@ mod tests {
         ] {
             assert!(text.contains(word), "{word}: {text}");
         }
-        let text = words(&answer(false), &layout);
+        let text = Simulation { answer: &answer(false), layout: &layout }.text();
         assert!(text.contains("UNREADABLE") && text.contains("LOST (1 of 3 voters remain)"), "{text}");
-        let value = json::what_if(&answer(true), &layout);
+        let value = Simulation { answer: &answer(true), layout: &layout }.json();
         assert_eq!((&value["loss"]["nodes"][0], &value["writes"][0]["rejected"]), (&json!("west-1"), &json!(true)));
     }
 }

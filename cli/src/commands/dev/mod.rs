@@ -2,7 +2,10 @@
 
 mod summary;
 
-use std::path::{Path, PathBuf};
+use std::{
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
 use pacsvault_cli_args::dev::{Dev, DevCommand};
 use pacsvault_client::Settings;
@@ -15,12 +18,12 @@ use pacsvault_dev::{
     supervisor::{self, Event},
 };
 use pacsvault_ports::peer::ErrorCode;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::{
     context::Context,
     failure::Failure,
-    output::{path_text, remark, span_text},
+    output::{Report, done, path_text, remark, span_text},
 };
 
 /// Starts a cluster, or runs a subcommand against a running one.
@@ -40,23 +43,19 @@ pub async fn run(context: &Context, args: Dev) -> Result<(), Failure> {
     match command {
         DevCommand::Info => {
             let info = operations::info(&data_dir).await?;
-            print_info(context, &info, |summary| format!("{summary}\n\n{}", summary::process_table(&info)));
+            context.out.print(&ClusterSummary { info: &info, needs_export: !is_selected(&info), startup: None });
         }
         DevCommand::Stop { target, wipe } => {
             let was_running = operations::is_running(&data_dir, &target).await?;
             let info = stop(&data_dir, &target, wipe).await?;
-            let description = describe_target(&target);
-            let text = if wipe {
-                format!(
-                    "Stopped {description} and deleted its data. To replace it, wait 10 seconds and then run:\n  \
-                     pacsvault node remove {target} --lost --yes --wait\n  pacsvault dev start {target}"
-                )
+            let outcome = if wipe {
+                Outcome::Wiped
             } else if was_running {
-                format!("Stopped {description}. Run `pacsvault dev start {target}` to start it again.")
+                Outcome::Stopped
             } else {
-                format!("Nothing was stopped, because {description} is not running.")
+                Outcome::AlreadyStopped
             };
-            print_result(context, &info, &text);
+            print_result(context, &TargetResult { info: &info, target: &target, outcome });
         }
         DevCommand::Start { target } => start(context, &data_dir, &target).await?,
         DevCommand::Restart { target, down_for } => {
@@ -69,7 +68,7 @@ pub async fn run(context: &Context, args: Dev) -> Result<(), Failure> {
         }
         DevCommand::Shutdown => {
             operations::shut_down(&data_dir).await?;
-            context.out.either(&json!({"done": true}), || "The development cluster has stopped.".to_owned());
+            done(context.out, "The development cluster has stopped.")?;
         }
     }
     Ok(())
@@ -88,18 +87,10 @@ fn select_cluster(context: &Context, data_dir: Option<PathBuf>) -> Result<PathBu
     })
 }
 
-/// Prints `info` as JSON, or as the text that `frame` builds around its summary.
-fn print_info(context: &Context, info: &ClusterInfo, frame: impl FnOnce(String) -> String) {
-    let needs_export = !is_selected(info);
-    let examples = summary::examples(info, needs_export).into_iter();
-    let mut value = json!(info);
-    value["examples"] =
-        examples.map(|(description, command)| json!({"description": description, "command": command})).collect();
-    context.out.either(&value, || frame(summary::summary(info, needs_export)));
-}
-
-/// Prints the result of a subcommand. `text` suggests further commands, which must not reach another cluster by accident.
-fn print_result(context: &Context, info: &ClusterInfo, text: &str) {
+/// Prints the result of a subcommand. Its text suggests further commands, which must not reach another cluster by
+/// accident.
+fn print_result(context: &Context, result: &TargetResult) {
+    let info = result.info;
     if !context.out.json && !is_selected(info) {
         remark(format!(
             "warning: other pacsvault commands in this shell do not use the development cluster in {}. Select it \
@@ -108,7 +99,7 @@ fn print_result(context: &Context, info: &ClusterInfo, text: &str) {
             summary::selection_commands(info)
         ));
     }
-    context.out.either(&json!(info), || text.to_owned());
+    context.out.print(result);
 }
 
 fn describe_target(target: &str) -> String {
@@ -131,31 +122,92 @@ async fn stop(data_dir: &Path, target: &str, wipe: bool) -> Result<ClusterInfo, 
 
 async fn start(context: &Context, data_dir: &Path, target: &str) -> Result<(), Failure> {
     let Started { info, was_running } = operations::start(data_dir, target).await?;
-    let description = describe_target(target);
-    let text = if was_running {
-        format!("Nothing was started, because {description} is already running.")
-    } else {
-        format!("Started {description}. Run `pacsvault status --watch` to see the state of the cluster.")
-    };
-    print_result(context, &info, &text);
+    let outcome = if was_running { Outcome::AlreadyRunning } else { Outcome::Started };
+    print_result(context, &TargetResult { info: &info, target, outcome });
     Ok(())
 }
 
 fn print_event(context: &Context, event: Event) {
     match event {
         Event::Starting => remark("Starting a development cluster with three sites..."),
-        Event::Ready(info, startup) => print_info(context, info, |summary| {
-            format!(
-                "The cluster is ready after {:.1} s. It runs on one machine, so do not store real patient data in \
-                 it.\n\n{summary}\n\nPress Ctrl-C to stop the cluster.",
-                startup.as_secs_f64()
-            )
-        }),
+        Event::Ready(info, startup) => {
+            context.out.print(&ClusterSummary { info, needs_export: !is_selected(info), startup: Some(startup) });
+        }
         Event::NodesUnavailable => remark("warning: some nodes are not available. Run `pacsvault status` for details."),
         Event::Exited(report) => remark(format!("warning: {report}")),
         Event::Killed(names) => remark(format!("Killed {}.", names.join(" and "))),
         Event::Started(name) => remark(format!("Started {name}.")),
         Event::Stopping => remark("Stopping the development cluster..."),
+    }
+}
+
+/// A running development cluster, with example commands.
+struct ClusterSummary<'a> {
+    info: &'a ClusterInfo,
+    /// Whether other commands use this cluster only after the shell has selected it.
+    needs_export: bool,
+    /// The time that the cluster took to start, if this command started it.
+    startup: Option<Duration>,
+}
+
+impl Report for ClusterSummary<'_> {
+    fn json(&self) -> Value {
+        let examples = summary::examples(self.info, self.needs_export).into_iter();
+        let mut value = json!(self.info);
+        value["examples"] =
+            examples.map(|(description, command)| json!({"description": description, "command": command})).collect();
+        value
+    }
+
+    fn text(&self) -> String {
+        let summary = summary::summary(self.info, self.needs_export);
+        match self.startup {
+            Some(startup) => format!(
+                "The cluster is ready after {:.1} s. It runs on one machine, so do not store real patient data in \
+                 it.\n\n{summary}\n\nPress Ctrl-C to stop the cluster.",
+                startup.as_secs_f64()
+            ),
+            None => format!("{summary}\n\n{}", summary::process_table(self.info)),
+        }
+    }
+}
+
+/// The effect of `dev start` or `dev stop` on its target.
+enum Outcome {
+    Started,
+    AlreadyRunning,
+    Stopped,
+    AlreadyStopped,
+    Wiped,
+}
+
+/// The result of starting or stopping a node, a site or the gateway.
+struct TargetResult<'a> {
+    info: &'a ClusterInfo,
+    target: &'a str,
+    outcome: Outcome,
+}
+
+impl Report for TargetResult<'_> {
+    fn json(&self) -> Value {
+        json!(self.info)
+    }
+
+    fn text(&self) -> String {
+        let target = self.target;
+        let description = describe_target(target);
+        match self.outcome {
+            Outcome::Started => {
+                format!("Started {description}. Run `pacsvault status --watch` to see the state of the cluster.")
+            }
+            Outcome::AlreadyRunning => format!("Nothing was started, because {description} is already running."),
+            Outcome::Stopped => format!("Stopped {description}. Run `pacsvault dev start {target}` to start it again."),
+            Outcome::AlreadyStopped => format!("Nothing was stopped, because {description} is not running."),
+            Outcome::Wiped => format!(
+                "Stopped {description} and deleted its data. To replace it, wait 10 seconds and then run:\n  \
+                 pacsvault node remove {target} --lost --yes --wait\n  pacsvault dev start {target}"
+            ),
+        }
     }
 }
 

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use crate::{
     failure::Failure,
-    output::{Listing, Out, Row},
+    output::{Listing, Out, Report, Row},
 };
 
 const PAGES: [&str; 8] = [
@@ -37,6 +37,11 @@ impl Section {
         let paragraph = self.markdown.split("\n\n").next().unwrap_or_default();
         plain_text(paragraph).replace('\n', " ")
     }
+
+    /// Returns the whole section as plain text.
+    fn description(&self) -> String {
+        plain_text(self.markdown)
+    }
 }
 
 /// Prints the documentation of the given code, or lists all codes if none is given.
@@ -52,10 +57,18 @@ pub fn run(out: Out, code: Option<&str>) -> Result<(), Failure> {
         return Err(Failure::usage(format!("unknown error code {name}"))
             .hint(format!("similar codes are {similar}; run `pacsvault explain` to list all codes")));
     };
-    let description = plain_text(section.markdown);
-    let value = json!({"code": section.code, "summary": section.summary(), "description": description});
-    out.either(&value, || format!("{}\n\n{description}", section.code));
+    out.print(section);
     Ok(())
+}
+
+impl Report for Section {
+    fn json(&self) -> Value {
+        json!({"code": self.code, "summary": self.summary(), "description": self.description()})
+    }
+
+    fn text(&self) -> String {
+        format!("{}\n\n{}", self.code, self.description())
+    }
 }
 
 impl Row for Section {

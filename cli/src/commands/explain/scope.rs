@@ -2,7 +2,7 @@
 
 use pacsvault_model::{ids::Extent, wire::v1};
 use pacsvault_ports::peer::ErrorCode;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::{
     commands::{
@@ -12,7 +12,7 @@ use crate::{
     },
     context::Context,
     failure::Failure,
-    output::{counted, show, time_text},
+    output::{Report, counted, show, time_text},
     resolve::object::{extent, parse_key},
 };
 
@@ -23,27 +23,56 @@ pub async fn run(context: &Context, name: &str) -> Result<(), Failure> {
         extent(&client, name).or_else(|_| parse_key(name, &client.config().tenant).map(|key| Extent::of(&key)))?;
     let it = standings(&client, about(&extent)).await?.pop().filter(|it| it.objects + it.trashed > 0);
     let it = it.ok_or_else(|| Failure::failed(ErrorCode::NotFound, format!("no objects found in {extent}")))?;
-    let date = |it: &v1::RetentionDate| json!({"rule": it.rule, "until": time_text(it.until_millis), "if_latest": it.if_latest});
-    let (dates, holds) = (Vec::from_iter(it.dates.iter().map(date)), Vec::from_iter(it.holds.iter().map(hold_value)));
-    let value = json!({"scope": it.scope, "objects": it.objects, "trashed": it.trashed, "blocked_by": it.retention_reason, "retention": dates, "holds": holds, "tier": tier::value(&it)});
-    context.out.either(&value, || {
-        let verdict = if it.retention_reason.is_empty() {
-            "not blocked by a legal hold or retention rule"
-        } else {
-            &it.retention_reason
-        };
-        let tier = extent.study().map(|_| format!("\n{}", tier::words(&it))).unwrap_or_default();
-        format!(
-            "{extent}: {}, {} in the trash\nDeletion: {verdict}{tier}",
-            counted(it.objects, "object"),
-            counted(it.trashed, "version")
-        )
-    });
-    for (fields, rows) in [(&["rule", "until", "if_latest"][..], dates), (&HOLD_FIELDS, holds)] {
+    let report = ScopeExplanation {
+        scope: &extent,
+        status: &it,
+        dates: it.dates.iter().map(date_row).collect(),
+        holds: it.holds.iter().map(hold_value).collect(),
+    };
+    context.out.print(&report);
+    for (fields, rows) in [(&["rule", "until", "if_latest"][..], report.dates), (&HOLD_FIELDS, report.holds)] {
         if !context.out.json && !rows.is_empty() {
             context.out.say("");
             show(context.out, fields, rows);
         }
     }
     Ok(())
+}
+
+fn date_row(date: &v1::RetentionDate) -> Value {
+    json!({"rule": date.rule, "until": time_text(date.until_millis), "if_latest": date.if_latest})
+}
+
+/// The retention status of a study or bucket. In the text format, `dates` and `holds` follow as tables.
+struct ScopeExplanation<'a> {
+    scope: &'a Extent,
+    status: &'a v1::RetentionStatus,
+    dates: Vec<Value>,
+    holds: Vec<Value>,
+}
+
+impl Report for ScopeExplanation<'_> {
+    fn json(&self) -> Value {
+        let status = self.status;
+        json!({
+            "scope": status.scope, "objects": status.objects, "trashed": status.trashed,
+            "blocked_by": status.retention_reason, "retention": self.dates, "holds": self.holds,
+            "tier": tier::value(status),
+        })
+    }
+
+    fn text(&self) -> String {
+        let Self { scope, status, .. } = *self;
+        let verdict = if status.retention_reason.is_empty() {
+            "not blocked by a legal hold or retention rule"
+        } else {
+            &status.retention_reason
+        };
+        let tier = scope.study().map(|_| format!("\n{}", tier::words(status))).unwrap_or_default();
+        format!(
+            "{scope}: {}, {} in the trash\nDeletion: {verdict}{tier}",
+            counted(status.objects, "object"),
+            counted(status.trashed, "version")
+        )
+    }
 }

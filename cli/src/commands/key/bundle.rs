@@ -4,12 +4,12 @@ use std::path::{Path, PathBuf};
 
 use pacsvault_admin::key_bundle::{self, CA_KEY, Omission, Options, Restored};
 use pacsvault_cli_args::KeyBackup;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::{
     context::Context,
     failure::Failure,
-    output::{path_text, remark},
+    output::{Report, path_text, remark},
 };
 
 /// Writes the key bundle of the keyring at `path`.
@@ -21,14 +21,7 @@ pub fn backup(context: &Context, path: &Path, args: &KeyBackup) -> Result<(), Fa
         extra_files: &args.with,
     };
     let names = key_bundle::create(path, &args.out, &options, print_omission)?;
-    context.out.either(&json!({"bundle": path_text(&args.out), "files": names}), || {
-        format!(
-            "Wrote the key bundle {}, which contains {}.\nGive a copy to each holder of a recovery share. Do not \
-             store it in the backup repository, because you need the bundle to decrypt that repository.",
-            path_text(&args.out),
-            names.join(", ")
-        )
-    });
+    context.out.print(&BundleCreated { path: &args.out, names });
     Ok(())
 }
 
@@ -46,14 +39,51 @@ fn print_omission(omission: Omission) {
 
 /// Restores the files of the key bundle at `path` to `dir`.
 pub fn restore(context: &Context, path: &Path, dir: &Path, shares: &[PathBuf]) -> Result<(), Failure> {
-    let Restored { cluster, names } = key_bundle::restore(path, dir, shares)?;
-    context.out.either(&json!({"cluster": cluster.to_string(), "dir": path_text(dir), "files": names}), || {
+    let restored = key_bundle::restore(path, dir, shares)?;
+    context.out.print(&BundleRestored { restored, dir });
+    Ok(())
+}
+
+/// A new key bundle, and the names of the files in it.
+struct BundleCreated<'a> {
+    path: &'a Path,
+    names: Vec<String>,
+}
+
+impl Report for BundleCreated<'_> {
+    fn json(&self) -> Value {
+        json!({"bundle": path_text(self.path), "files": self.names})
+    }
+
+    fn text(&self) -> String {
+        format!(
+            "Wrote the key bundle {}, which contains {}.\nGive a copy to each holder of a recovery share. Do not \
+             store it in the backup repository, because you need the bundle to decrypt that repository.",
+            path_text(self.path),
+            self.names.join(", ")
+        )
+    }
+}
+
+/// The files that were restored from a key bundle.
+struct BundleRestored<'a> {
+    restored: Restored,
+    dir: &'a Path,
+}
+
+impl Report for BundleRestored<'_> {
+    fn json(&self) -> Value {
+        let Restored { cluster, names } = &self.restored;
+        json!({"cluster": cluster.to_string(), "dir": path_text(self.dir), "files": names})
+    }
+
+    fn text(&self) -> String {
+        let Restored { cluster, names } = &self.restored;
         format!(
             "Restored the keys of cluster {cluster} ({}) to {}.\nTo continue the recovery, see \
              docs/runbooks/disaster-recovery.md.",
             names.join(", "),
-            path_text(dir)
+            path_text(self.dir)
         )
-    });
-    Ok(())
+    }
 }

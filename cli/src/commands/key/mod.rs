@@ -5,21 +5,24 @@
 
 mod bundle;
 
-use std::path::{Path, PathBuf};
+use std::{
+    collections::BTreeMap,
+    path::{Path, PathBuf},
+};
 
 use pacsvault_admin::keyring::{self, Retirement, ShareExport, load};
 use pacsvault_cli_args::{Key, Provider as Guard};
 use pacsvault_files::Taken;
 use pacsvault_keys::{Guarded, Provider};
-use pacsvault_model::ids::WallMillis;
+use pacsvault_model::ids::{ClusterId, WallMillis};
 use pacsvault_ports::peer::ErrorCode;
 use pacsvault_runtime::wall_now;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::{
     context::Context,
     failure::Failure,
-    output::{counted, is_incomplete, path_text, remark, table, time_text},
+    output::{Report, counted, is_incomplete, path_text, remark, table, time_text},
 };
 
 /// What must be done after the keyring was changed.
@@ -59,7 +62,7 @@ fn guard_name(provider: Option<&Provider>) -> String {
 }
 
 async fn status(context: &Context, path: &Path) -> Result<(), Failure> {
-    let Guarded { keyring, provider } = load(path)?;
+    let guarded = load(path)?;
     // Without a cluster there is still something to tell.
     let in_use = match context.connect() {
         Ok(client) => client.admin().keys_in_use().await.map_err(Failure::from),
@@ -70,41 +73,9 @@ async fn status(context: &Context, path: &Path) -> Result<(), Failure> {
             remark(format!("warning: cannot determine which key generations are in use: {}", why.message))
         })
         .ok();
-    let (present, exported) = (keyring.present(wall_now()), keyring.exported.map(|at| time_text(at.0)));
-    let versions = |number: u32| in_use.as_ref().map(|in_use| in_use.get(&number).copied().unwrap_or(0));
-    let needed = in_use.iter().flatten().map(|(number, _)| *number);
-    let missing: Vec<u32> = needed.filter(|number| !keyring.generations.contains_key(number)).collect();
-    let generations: Vec<_> = keyring
-        .generations
-        .iter()
-        .map(|(number, one)| json!({"number": number, "active_from": time_text(one.from.0), "versions": versions(*number)}))
-        .collect();
-    let value = json!({
-        "keyring": path_text(path), "cluster": keyring.cluster.to_string(), "provider": guard_name(provider.as_ref()),
-        "exported": exported, "active_generation": present, "generations": generations, "missing_generations": missing,
-    });
-    context.out.either(&value, || {
-        let row = |(number, one): (&u32, &pacsvault_keys::keyring::Generation)| {
-            let state = if *number == present { "active" } else { "" };
-            let from = if one.from.0 == 0 { "cluster creation".to_owned() } else { time_text(one.from.0) };
-            let versions = versions(*number).map_or_else(|| "?".to_owned(), |count| count.to_string());
-            vec![number.to_string(), from, versions, state.to_owned()]
-        };
-        let rows: Vec<Vec<String>> = keyring.generations.iter().map(row).collect();
-        format!(
-            "Keyring:          {}\nCluster:          {}\nKey provider:     {}\nRecovery shares:  {}\n\n{}",
-            path_text(path),
-            keyring.cluster,
-            guard_name(provider.as_ref()),
-            exported.map_or_else(
-                || "NOT EXPORTED. If you lose the key files, all stored data is lost; run `pacsvault key export`."
-                    .to_owned(),
-                |at| format!("exported at {at}")
-            ),
-            table(&["GENERATION", "ACTIVE FROM", "OBJECT VERSIONS", "STATE"], &rows)
-        )
-    });
-    match missing.as_slice() {
+    let status = KeyStatus::new(path, &guarded, in_use.as_ref());
+    context.out.print(&status);
+    match status.missing_generations.as_slice() {
         [] => Ok(()),
         missing => {
             let text = format!("this keyring cannot decrypt all stored data: key generations {missing:?} are missing");
@@ -119,31 +90,20 @@ async fn rewrap(context: &Context) -> Result<(), Failure> {
     let bar = context.out.count_bar(client.admin().keys_in_use().await?.values().sum());
     let count = client.coordinator().rewrap(&|found| bar.inc(found)).await?;
     bar.finish_and_clear();
-    context.out.either(&json!({"rewrapped": count}), || {
-        format!("Rewrapped {} with the active key generation.", counted(count, "data key"))
-    });
+    context.out.print(&KeysRewrapped { count });
     Ok(())
 }
 
 fn rotate(context: &Context, path: &Path, from: WallMillis) -> Result<(), Failure> {
-    let newest = keyring::rotate(path, from)?;
-    let from = time_text(from.0);
-    context.out.either(&json!({"generation": newest, "active_from": from, "keyring": path_text(path)}), || {
-        format!(
-            "Created key generation {newest}, which becomes active at {from}. Complete this step before then:\n  \
-             {HAND_OUT}\n\nRun `pacsvault key status` to follow the rewrapping of existing data."
-        )
-    });
+    let generation = keyring::rotate(path, from)?;
+    context.out.print(&KeyRotated { path, generation, active_from: from });
     Ok(())
 }
 
 async fn retire(context: &Context, path: &Path) -> Result<(), Failure> {
     let guarded = load(path)?;
-    let Retirement { retired, active } = keyring::retire(&context.connect()?, path, guarded).await?;
-    context.out.either(&json!({"retired": retired}), || match retired.len() {
-        0 => format!("No key generation is older than the active generation ({active})."),
-        _ => format!("Retired key generations {retired:?}.\n\n{HAND_OUT} Then destroy all older copies of the file."),
-    });
+    let retirement = keyring::retire(&context.connect()?, path, guarded).await?;
+    context.out.print(&retirement);
     Ok(())
 }
 
@@ -152,17 +112,7 @@ fn export(context: &Context, path: &Path, count: u8, threshold: u8, out: Option<
     if let Some(dir) = out {
         export.write_files(dir)?;
     }
-    let files = out.map(path_text);
-    let printed = if out.is_some() { Vec::new() } else { export.lines.clone() };
-    context.out.either(&json!({"shares": printed, "threshold": threshold, "dir": files}), || match &files {
-        Some(dir) => {
-            format!(
-                "Wrote {} to {dir}. Print them, then delete the files.",
-                counted(export.lines.len(), "recovery share")
-            )
-        }
-        None => export.texts.join("\n"),
-    });
+    context.out.print(&SharesExported { export: &export, threshold, dir: out });
     if is_incomplete() {
         // The failure is told at the end. Nobody has these shares: the warning must stay.
         return Ok(());
@@ -179,9 +129,7 @@ fn import(context: &Context, path: &Path, files: &[PathBuf], generations: u32) -
     let key = keyring::import(path, files, generations, || {
         remark(format!("Recovered {} with {}.", path_text(path), counted(generations as usize, "generation")));
     })?;
-    context.out.either(&json!({"root_key": path_text(&key), "keyring": path_text(path)}), || {
-        format!("The root key is in {}. Delete this file when you no longer need it.", path_text(&key))
-    });
+    context.out.print(&KeyringRecovered { path, root_key: &key });
     Ok(())
 }
 
@@ -205,8 +153,198 @@ fn protect(context: &Context, path: &Path, guard: Guard) -> Result<(), Failure> 
     };
     let name = guard_name(provider.as_ref());
     Guarded { keyring, provider }.save(path, Taken::Replace)?;
-    context.out.either(&json!({"keyring": path_text(path), "provider": name}), || {
-        format!("Set the key provider of {} to {name}.\n{HAND_OUT}", path_text(path))
-    });
+    context.out.print(&ProviderChanged { path, provider: name });
     Ok(())
+}
+
+/// The state of a keyring, compared with the key generations that the cluster uses.
+struct KeyStatus<'a> {
+    path: &'a Path,
+    cluster: ClusterId,
+    provider: String,
+    exported_at: Option<String>,
+    active_generation: u32,
+    generations: Vec<GenerationStatus>,
+    /// The generations that stored data needs, but that the keyring does not contain.
+    missing_generations: Vec<u32>,
+}
+
+/// One key generation of a keyring.
+struct GenerationStatus {
+    number: u32,
+    active_from: WallMillis,
+    /// The number of object versions that use the generation, unless the cluster could not be queried.
+    versions: Option<u64>,
+}
+
+impl<'a> KeyStatus<'a> {
+    /// `in_use` maps each generation to its number of object versions.
+    fn new(path: &'a Path, guarded: &Guarded, in_use: Option<&BTreeMap<u32, u64>>) -> Self {
+        let Guarded { keyring, provider } = guarded;
+        let generations = keyring.generations.iter().map(|(number, generation)| GenerationStatus {
+            number: *number,
+            active_from: generation.from,
+            versions: in_use.map(|in_use| in_use.get(number).copied().unwrap_or(0)),
+        });
+        let needed = in_use.into_iter().flat_map(BTreeMap::keys).copied();
+        Self {
+            path,
+            cluster: keyring.cluster,
+            provider: guard_name(provider.as_ref()),
+            exported_at: keyring.exported.map(|at| time_text(at.0)),
+            active_generation: keyring.present(wall_now()),
+            generations: generations.collect(),
+            missing_generations: needed.filter(|number| !keyring.generations.contains_key(number)).collect(),
+        }
+    }
+}
+
+impl Report for KeyStatus<'_> {
+    fn json(&self) -> Value {
+        let row = |generation: &GenerationStatus| {
+            let GenerationStatus { number, active_from, versions } = generation;
+            json!({"number": number, "active_from": time_text(active_from.0), "versions": versions})
+        };
+        let generations: Vec<Value> = self.generations.iter().map(row).collect();
+        json!({
+            "keyring": path_text(self.path), "cluster": self.cluster.to_string(), "provider": self.provider,
+            "exported": self.exported_at, "active_generation": self.active_generation, "generations": generations,
+            "missing_generations": self.missing_generations,
+        })
+    }
+
+    fn text(&self) -> String {
+        let row = |generation: &GenerationStatus| {
+            let GenerationStatus { number, active_from, versions } = *generation;
+            let state = if number == self.active_generation { "active" } else { "" };
+            let from = if active_from.0 == 0 { "cluster creation".to_owned() } else { time_text(active_from.0) };
+            let versions = versions.map_or_else(|| "?".to_owned(), |count| count.to_string());
+            vec![number.to_string(), from, versions, state.to_owned()]
+        };
+        let rows: Vec<Vec<String>> = self.generations.iter().map(row).collect();
+        let shares = match &self.exported_at {
+            Some(at) => format!("exported at {at}"),
+            None => "NOT EXPORTED. If you lose the key files, all stored data is lost; run `pacsvault key export`."
+                .to_owned(),
+        };
+        format!(
+            "Keyring:          {}\nCluster:          {}\nKey provider:     {}\nRecovery shares:  {shares}\n\n{}",
+            path_text(self.path),
+            self.cluster,
+            self.provider,
+            table(&["GENERATION", "ACTIVE FROM", "OBJECT VERSIONS", "STATE"], &rows)
+        )
+    }
+}
+
+/// The number of data keys that were rewrapped.
+struct KeysRewrapped {
+    count: u64,
+}
+
+impl Report for KeysRewrapped {
+    fn json(&self) -> Value {
+        json!({"rewrapped": self.count})
+    }
+
+    fn text(&self) -> String {
+        format!("Rewrapped {} with the active key generation.", counted(self.count, "data key"))
+    }
+}
+
+/// A new key generation.
+struct KeyRotated<'a> {
+    path: &'a Path,
+    generation: u32,
+    active_from: WallMillis,
+}
+
+impl Report for KeyRotated<'_> {
+    fn json(&self) -> Value {
+        json!({
+            "generation": self.generation, "active_from": time_text(self.active_from.0),
+            "keyring": path_text(self.path),
+        })
+    }
+
+    fn text(&self) -> String {
+        format!(
+            "Created key generation {}, which becomes active at {}. Complete this step before then:\n  \
+             {HAND_OUT}\n\nRun `pacsvault key status` to follow the rewrapping of existing data.",
+            self.generation,
+            time_text(self.active_from.0)
+        )
+    }
+}
+
+impl Report for Retirement {
+    fn json(&self) -> Value {
+        json!({"retired": self.retired})
+    }
+
+    fn text(&self) -> String {
+        let Self { retired, active } = self;
+        if retired.is_empty() {
+            format!("No key generation is older than the active generation ({active}).")
+        } else {
+            format!("Retired key generations {retired:?}.\n\n{HAND_OUT} Then destroy all older copies of the file.")
+        }
+    }
+}
+
+/// Recovery shares, which are printed only if they were not written to `dir`.
+struct SharesExported<'a> {
+    export: &'a ShareExport,
+    threshold: u8,
+    dir: Option<&'a Path>,
+}
+
+impl Report for SharesExported<'_> {
+    fn json(&self) -> Value {
+        let shares: &[String] = if self.dir.is_some() { &[] } else { &self.export.lines };
+        json!({"shares": shares, "threshold": self.threshold, "dir": self.dir.map(path_text)})
+    }
+
+    fn text(&self) -> String {
+        match self.dir {
+            Some(dir) => format!(
+                "Wrote {} to {}. Print them, then delete the files.",
+                counted(self.export.lines.len(), "recovery share"),
+                path_text(dir)
+            ),
+            None => self.export.texts.join("\n"),
+        }
+    }
+}
+
+/// The files that were recovered from recovery shares.
+struct KeyringRecovered<'a> {
+    path: &'a Path,
+    root_key: &'a Path,
+}
+
+impl Report for KeyringRecovered<'_> {
+    fn json(&self) -> Value {
+        json!({"root_key": path_text(self.root_key), "keyring": path_text(self.path)})
+    }
+
+    fn text(&self) -> String {
+        format!("The root key is in {}. Delete this file when you no longer need it.", path_text(self.root_key))
+    }
+}
+
+/// The new key provider of a keyring.
+struct ProviderChanged<'a> {
+    path: &'a Path,
+    provider: String,
+}
+
+impl Report for ProviderChanged<'_> {
+    fn json(&self) -> Value {
+        json!({"keyring": path_text(self.path), "provider": self.provider})
+    }
+
+    fn text(&self) -> String {
+        format!("Set the key provider of {} to {}.\n{HAND_OUT}", path_text(self.path), self.provider)
+    }
 }

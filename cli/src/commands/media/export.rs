@@ -9,13 +9,13 @@ use pacsvault_media::{
 };
 use pacsvault_model::ids::{Uid, WallMillis};
 use pacsvault_ports::peer::ErrorCode;
-use serde_json::json;
+use serde_json::{Value, json};
 
-use super::report::{failure, print_verified, verification_progress};
+use super::report::{MediumVerified, failure, verification_progress};
 use crate::{
     context::Context,
     failure::{Exit, Failure},
-    output::{path_text, remark},
+    output::{Report, path_text, remark},
 };
 
 pub(super) async fn run(context: &Context, args: Export) -> Result<(), Failure> {
@@ -75,10 +75,9 @@ impl Observer for Printer<'_> {
                  with a correction notice"
             }
         };
-        self.bar.suspend(|| match self.context.out.json {
-            true => self.context.out.value(&json!({"study": study.as_str(), "skip_reason": reason})),
-            false => remark(format!("Skipped study {study}: {reason}")),
-        });
+        let report = StudySkipped { study, reason };
+        let out = self.context.out;
+        self.bar.suspend(|| if out.json { out.print(&report) } else { remark(report.text()) });
     }
 
     fn medium_started(&self, name: &str) {
@@ -90,7 +89,23 @@ impl Observer for Printer<'_> {
     }
 
     fn medium_finished(&self, medium: &Medium, due: Option<WallMillis>) {
-        self.bar.suspend(|| print_verified(self.context, medium, due, &[]));
+        self.bar.suspend(|| self.context.out.print(&MediumVerified { medium, due, unchecked: &[] }));
+    }
+}
+
+/// A study that was not exported. The JSON line goes to standard output, and the text to standard error.
+struct StudySkipped<'a> {
+    study: &'a Uid,
+    reason: &'static str,
+}
+
+impl Report for StudySkipped<'_> {
+    fn json(&self) -> Value {
+        json!({"study": self.study.as_str(), "skip_reason": self.reason})
+    }
+
+    fn text(&self) -> String {
+        format!("Skipped study {}: {}", self.study, self.reason)
     }
 }
 

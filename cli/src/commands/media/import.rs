@@ -5,13 +5,13 @@ use std::path::Path;
 use pacsvault_cli_args::media::Import;
 use pacsvault_media::import::{self, Comparison, Error, Options, Plan, Summary};
 use pacsvault_ports::peer::ErrorCode;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::report::{failure, trusted, unregistered, verification_progress};
 use crate::{
     context::Context,
     failure::Failure,
-    output::{Out, counted, dry_run, remark, show, size_text},
+    output::{Out, Report, counted, dry_run, remark, show, size_text},
 };
 
 pub(super) async fn run(context: &Context, args: Import) -> Result<(), Failure> {
@@ -36,12 +36,11 @@ pub(super) async fn run(context: &Context, args: Import) -> Result<(), Failure> 
     }
 
     let bar = context.out.bytes_bar(plan.size_bytes());
-    let Summary { files, bytes } = plan.run(|size_bytes| bar.inc(size_bytes)).await.map_err(|error| {
+    let summary = plan.run(|size_bytes| bar.inc(size_bytes)).await.map_err(|error| {
         failed(error).hint("files that were already imported are kept; run the same command again to import the rest")
     })?;
     bar.finish_and_clear();
-    let value = json!({"done": true, "files": files, "bytes": bytes});
-    context.out.either(&value, || format!("Imported {} ({})", counted(files, "file"), size_text(bytes)));
+    context.out.print(&summary);
     Ok(())
 }
 
@@ -61,6 +60,16 @@ fn print_plan(out: Out, plan: &Plan, options: &Options) {
             "warning: the cluster has different, possibly newer, content for {}; {effect}",
             counted(conflicts, "file")
         ));
+    }
+}
+
+impl Report for Summary {
+    fn json(&self) -> Value {
+        json!({"done": true, "files": self.files, "bytes": self.bytes})
+    }
+
+    fn text(&self) -> String {
+        format!("Imported {} ({})", counted(self.files, "file"), size_text(self.bytes))
     }
 }
 

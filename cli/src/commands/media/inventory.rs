@@ -14,7 +14,7 @@ use pacsvault_ports::peer::ErrorCode;
 use pacsvault_runtime::wall_now;
 use serde_json::json;
 
-use super::report::{failure, print_verified, trusted, unregistered, verification_progress};
+use super::report::{MediumVerified, failure, trusted, unregistered, verification_progress};
 use crate::{
     commands::audit::history,
     context::Context,
@@ -137,7 +137,7 @@ pub(super) async fn verify(context: &Context, args: Verify) -> Result<(), Failur
             why.message
         )),
     }
-    print_verified(context, &medium, due, &unchecked);
+    context.out.print(&MediumVerified { medium: &medium, due, unchecked: &unchecked });
     Ok(())
 }
 

@@ -7,12 +7,12 @@ use pacsvault_cli_args::media::Returned;
 use pacsvault_media::{Error, Flaw, Medium, verify::Event};
 use pacsvault_model::ids::WallMillis;
 use pacsvault_ports::peer::ErrorCode;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::{
     context::Context,
     failure::Failure,
-    output::{Out, counted, path_text, remark, size_text, time_text},
+    output::{Out, Report, counted, path_text, remark, size_text, time_text},
 };
 
 /// What to say of an error of the medium in `dir`.
@@ -51,23 +51,51 @@ pub fn trusted(context: &Context, from: &Returned) -> Result<Vec<String>, Failur
     context.settings()?.ca.iter().chain(&from.trust).map(read).collect()
 }
 
-/// Prints the result of a successful verification.
-pub fn print_verified(context: &Context, medium: &Medium, due: Option<WallMillis>, unchecked: &[String]) {
-    let due = due.map(|due| time_text(due.0));
-    let (name, fingerprint) = (&medium.label().name, medium.fingerprint().to_string());
-    let (studies, files) = (medium.studies().len(), medium.entries().len());
-    let bytes: u64 = medium.entries().iter().map(|entry| entry.size_bytes).sum();
-    let value = json!({
-        "name": name, "studies": studies, "files": files, "size_bytes": bytes, "fingerprint": fingerprint, "due": due,
-        "not_checked": unchecked,
-    });
-    context.out.either(&value, || {
-        let studies = if studies == 1 { "1 study".to_owned() } else { format!("{studies} studies") };
-        let due = due.map(|due| format!("\n  next verification due: {due}")).unwrap_or_default();
-        let unchecked: String = unchecked.iter().map(|what| format!("\n  NOT CHECKED: {what}")).collect();
-        let (files, size) = (counted(files, "file"), size_text(bytes));
-        format!("Verified medium {name}: {studies}, {files}, {size}\n  fingerprint: {fingerprint}{due}{unchecked}")
-    });
+/// A medium that passed verification.
+pub struct MediumVerified<'a> {
+    pub medium: &'a Medium,
+    /// The time at which the next verification is due.
+    pub due: Option<WallMillis>,
+    /// Descriptions of the checks that were skipped.
+    pub unchecked: &'a [String],
+}
+
+impl MediumVerified<'_> {
+    fn size_bytes(&self) -> u64 {
+        self.medium.entries().iter().map(|entry| entry.size_bytes).sum()
+    }
+
+    fn due_text(&self) -> Option<String> {
+        self.due.map(|due| time_text(due.0))
+    }
+}
+
+impl Report for MediumVerified<'_> {
+    fn json(&self) -> Value {
+        let medium = self.medium;
+        json!({
+            "name": medium.label().name, "studies": medium.studies().len(), "files": medium.entries().len(),
+            "size_bytes": self.size_bytes(), "fingerprint": medium.fingerprint().to_string(), "due": self.due_text(),
+            "not_checked": self.unchecked,
+        })
+    }
+
+    fn text(&self) -> String {
+        let medium = self.medium;
+        let studies = match medium.studies().len() {
+            1 => "1 study".to_owned(),
+            count => format!("{count} studies"),
+        };
+        let due = self.due_text().map(|due| format!("\n  next verification due: {due}")).unwrap_or_default();
+        let unchecked: String = self.unchecked.iter().map(|check| format!("\n  NOT CHECKED: {check}")).collect();
+        format!(
+            "Verified medium {}: {studies}, {}, {}\n  fingerprint: {}{due}{unchecked}",
+            medium.label().name,
+            counted(medium.entries().len(), "file"),
+            size_text(self.size_bytes()),
+            medium.fingerprint()
+        )
+    }
 }
 
 /// Returns a callback that shows the progress of a verification, and lists the files that fail it.
