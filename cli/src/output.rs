@@ -80,11 +80,6 @@ impl Out {
         remark(if self.json { report.json().to_string() } else { report.text() });
     }
 
-    /// JSON, or these words.
-    pub fn either(self, value: &Value, words: impl FnOnce() -> String) {
-        if self.json { self.value(value) } else { self.say(words()) }
-    }
-
     /// A progress bar over bytes; hidden without a terminal and with JSON.
     pub fn bytes_bar(self, total: u64) -> ProgressBar {
         self.bar(total, "{bar:30} {binary_bytes:>10}/{binary_total_bytes} {binary_bytes_per_sec:>12} {eta:>4} {msg}")
