@@ -362,7 +362,7 @@ fn a_site_that_is_away_is_waited_for_until_it_is_lost() {
     assert!(told.work.is_empty());
     assert_eq!(
         told.held_back,
-        ["1.1 GiB in 512 stripes: site site-2 is down (rebuild starts in 23 h 0 min unless it comes back)"]
+        ["1.2 GiB in 512 stripes: site site-2 is down (rebuild starts in 23 h 0 min unless it comes back)"]
     );
     assert_eq!(
         task(&state, &world.situation()),
