@@ -44,8 +44,11 @@ use crate::catalog_reader::{stopping, unreadable};
 const PAGE_STRIPES: usize = 500;
 /// Pause between pages: the walk takes a part of one core at most.
 const PAGE_PAUSE: Duration = Duration::from_millis(5);
-/// How often it is looked whether a walk is due.
-const RETRY_AFTER: Duration = Duration::from_secs(5);
+/// The longest pause between two checks of whether a volume needs a write test or a reconciliation.
+const POLL_INTERVAL_MAX: Duration = Duration::from_secs(5);
+/// The minimum number of these checks within `lost_after`. The leader fences a volume that stays out of service for that
+/// long, so an unfenced volume must be noticed, tested and reconciled well before then.
+const POLLS_BEFORE_LOST: u32 = 4;
 
 /// Compares the volumes of this node with the catalog.
 pub(crate) struct Reconciler {
@@ -91,6 +94,7 @@ impl Reconciler {
     pub(crate) async fn run(self: Arc<Self>, id: VolumeId) {
         let Some(kept) = self.volumes.get(id) else { return };
         let Some(reconciled) = self.reconciled.get(&id) else { return };
+        let poll_interval = POLL_INTERVAL_MAX.min(self.pace.lost_after / POLLS_BEFORE_LOST);
         let mut due = Duration::ZERO;
         loop {
             self.regain(id, kept).await;
@@ -113,7 +117,7 @@ impl Reconciler {
                     }
                 }
             }
-            self.env.sleep(RETRY_AFTER).await;
+            self.env.sleep(poll_interval).await;
         }
     }
 

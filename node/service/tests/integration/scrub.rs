@@ -219,12 +219,16 @@ impl Bench {
     }
 
     fn maintenance(&self, scrub_within: Duration) -> Arc<Maintenance> {
+        self.maintenance_with(Pace { scrub_within, ..Pace::default() })
+    }
+
+    fn maintenance_with(&self, pace: Pace) -> Arc<Maintenance> {
         Maintenance::new(MaintenanceParts {
             env: self.env.clone(),
             replica: self.replica.clone(),
             volumes: BTreeMap::from([(volume(0), self.volume.clone())]),
             trusted: self.trust.clone(),
-            pace: Pace { scrub_within, ..Pace::default() },
+            pace,
         })
     }
 
@@ -365,6 +369,23 @@ async fn a_volume_that_failed_is_tried_and_compared_when_an_operator_lets_it_bac
     assert!(maintenance.is_reconciled(volume(0)) && bench.trust.trusted(volume(0)));
     assert!(!bench.disk.names().unwrap().contains(&"volume.poisoned".to_owned()));
     assert_eq!((persisted(&bench.replica, 3), persisted(&bench.replica, 4)), (ALL, ALL & !1), "what it lacks is told");
+}
+
+#[tokio::test]
+async fn unfenced_volume_returns_before_a_short_lost_after_expires() {
+    let lost_after = Duration::from_secs(2);
+    let bench = Bench::with(1, START).await;
+    bench.trust.0.store(true, Ordering::Relaxed);
+    bench.replica.apply(START, vec![Command::SetVolumeState { volume: volume(0), state: VolumeState::Fenced }]);
+    let maintenance = bench.maintenance_with(Pace { lost_after, ..Pace::default() });
+    maintenance.start();
+    bench.env.pass(Duration::from_millis(1)).await;
+
+    bench.replica.apply(START, vec![Command::UnfenceVolume { volume: volume(0) }]);
+    bench.env.pass(lost_after / 2).await;
+
+    assert!(bench.trust.trusted(volume(0)));
+    assert!(maintenance.is_reconciled(volume(0)));
 }
 
 #[tokio::test]
