@@ -61,9 +61,14 @@ impl Ledger {
     pub fn book(&mut self, machine: usize, part: Part, voters: usize) -> bool {
         let allowed = self.allows(machine, part, voters);
         if allowed {
-            self.damage.entry(machine).or_default().insert(part);
+            self.record(machine, part);
         }
         allowed
+    }
+
+    /// Records damage that has already happened, even if the durability guarantee does not cover it.
+    pub fn record(&mut self, machine: usize, part: Part) {
+        self.damage.entry(machine).or_default().insert(part);
     }
 
     /// Books that machines are away for so long that repair may do without them; tells whether they may be.

@@ -165,14 +165,29 @@ impl Cluster {
         self.damage.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Counts each volume that lacks its shard of a confirmed staged write as damaged.
+    ///
+    /// The leader cannot distinguish a shard that never reached a restarted node from one that the disk lost. It therefore
+    /// confirms such a write, although the write may be below the minimum durability until it is repaired (ADR 5). If the
+    /// write was never acknowledged, no fault accounts for the missing shard, and further damage could destroy the stripe.
+    pub fn record_incomplete_writes(&self) {
+        for volume in self.logs.take_incomplete_volumes() {
+            if let Some((machine, _)) = self.homes().get(&volume) {
+                self.damage().record(*machine, Part::Volume(volume));
+            }
+        }
+    }
+
     /// Whether machine `at` may be lost as a whole, data and log; if so that is booked.
     pub fn may_damage(&self, at: usize) -> bool {
+        self.record_incomplete_writes();
         let voters = self.voters();
         self.damage().book(at, Part::Log, voters)
     }
 
     /// Whether volume `volume` of machine `at` may be damaged for good; if so that is booked.
     pub fn may_damage_volume(&self, at: usize, volume: VolumeId) -> bool {
+        self.record_incomplete_writes();
         let allowed = self.damage().book(at, Part::Volume(volume), 0);
         if allowed && self.damage().damaged() > 1 {
             self.sim.hit("damage on several machines, inside the promise");

@@ -58,6 +58,7 @@ pub(crate) async fn heals(work: &Arc<Work>, nemesis: &Arc<Nemesis>) -> bool {
                         Why::Unsealed => "unsealed shard left when everything was whole",
                     });
                 }
+                work.cluster.record_incomplete_writes();
                 work.cluster.damage().clear();
                 work.healed_within(sim.now().saturating_sub(began));
                 return true;

@@ -14,7 +14,7 @@ use std::{
 
 use pacsvault_consensus::log_store::commands_of;
 use pacsvault_model::{
-    catalog::{Command, CommittedVersion, command::Govern},
+    catalog::{Command, CommittedVersion, command::Govern, staged::Verdict},
     ids::{LogIndex, ObjectKey, StripeIndex, Term, VersionNumber, VolumeId, WallMillis, WriteId},
     layout::VolumeState,
     limits::WRITE_WINDOW_MILLIS,
@@ -56,6 +56,28 @@ struct Known {
     allowed: BTreeSet<(ShardId, LogIndex)>,
     /// What was written of each shard on each volume.
     records: BTreeMap<(VolumeId, ShardId), Records>,
+    /// The volumes of each staged write, in shard order.
+    staged: BTreeMap<WriteId, Vec<VolumeId>>,
+    /// Volumes that lacked their shard when a staged write was confirmed.
+    incomplete: BTreeSet<VolumeId>,
+}
+
+impl Known {
+    /// Records which volumes lack a shard of a staged write that `command` confirms.
+    fn track_staged_write(&mut self, command: &Command) {
+        if let Command::Stage(stage) = command
+            && let Some(stripe) = stage.seal.stripes.first()
+        {
+            self.staged.insert(stage.seal.write_id, stripe.placement.clone());
+        }
+        if let Command::Settle(settle) = command
+            && let Verdict::Confirm { persisted, unheard } = settle.verdict
+            && let Some(placement) = self.staged.get(&settle.instance)
+        {
+            let missing = placement.iter().enumerate().filter(|(shard, _)| (persisted | unheard) & (1 << shard) == 0);
+            self.incomplete.extend(missing.map(|(_, volume)| *volume));
+        }
+    }
 }
 
 /// Records of one shard on one volume.
@@ -126,6 +148,7 @@ impl LogHistory {
             *time = entry.time.max(*time);
         }
         for command in entry.iter().flat_map(|entry| &entry.proposals).flat_map(Proposal::iter) {
+            known.track_staged_write(command);
             let (list, volume) = match command {
                 Command::SetVolumeState { volume, state: VolumeState::Fenced } => (&mut known.fenced, *volume),
                 Command::UnfenceVolume { volume } => (&mut known.let_back, *volume),
@@ -139,6 +162,11 @@ impl LogHistory {
         let replaced = list.iter().filter_map(|one| if let Allows::Replace(old, _) = one { Some(*old) } else { None });
         known.replaced.extend(replaced.collect::<Vec<_>>());
         known.entries.insert((index, term), list);
+    }
+
+    /// Returns the volumes that lacked their shard when a staged write was confirmed, and forgets them.
+    pub fn take_incomplete_volumes(&self) -> BTreeSet<VolumeId> {
+        std::mem::take(&mut self.known().incomplete)
     }
 
     /// By which index a volume that is fenced was, if an entry that names it made it so and it was not let back later.

@@ -1,7 +1,10 @@
 //! Deletions that the logs allow, and those that they do not.
 
 use pacsvault_model::{
-    catalog::command::{Relocate, Replace},
+    catalog::{
+        command::{Relocate, Replace},
+        staged::{Settle, Stage},
+    },
     checksum::chunk_crcs,
     ids::{ShardIndex, VolumeId},
     layout::profile::Code,
@@ -51,6 +54,21 @@ fn sealed(deleted: Option<u64>) -> CommittedVersion {
 
 fn check(authority: u64, sealed: Option<&CommittedVersion>) -> Result<(), String> {
     history().check(shard(1), LogIndex(authority), sealed)
+}
+
+#[test]
+fn confirmed_write_reports_only_the_volume_that_lacks_its_shard() {
+    let placement = [VolumeId([1; 16]), VolumeId([2; 16]), VolumeId([3; 16])];
+    let mut seal = record(1, 1, b"content").commit;
+    seal.stripes[0].placement = placement.to_vec();
+    let verdict = Verdict::Confirm { persisted: 0b100, unheard: 0b010 };
+    let settle = Settle { key: name(), instance: instance(1), verdict };
+    let history = LogHistory::default();
+
+    entry(&history, 7, SOON, vec![Command::Stage(Box::new(Stage { seal, epochs: vec![1; 3] }))]);
+    entry(&history, 8, SOON, vec![Command::Settle(settle)]);
+
+    assert_eq!(history.take_incomplete_volumes(), BTreeSet::from([placement[0]]));
 }
 
 #[test]
