@@ -4,13 +4,14 @@
 //!
 //! **Invariants.**
 //! - Only the CA certificates in [`Request::ca_pem`] are trusted. Built-in and platform roots are never added.
+//! - An unencrypted request is sent only to the local host.
 //! - Redirects are not followed, because they could send credentials to another server.
 //! - Only HTTPS requests use a proxy, because a proxy could read an unencrypted request.
 //! - Errors contain no header values and no bodies.
 
 mod proxy;
 
-use std::{io, iter, panic, sync::Arc, thread, time::Duration};
+use std::{io, iter, net::IpAddr, panic, sync::Arc, thread, time::Duration};
 
 use reqwest::{
     Client, StatusCode, Url,
@@ -27,7 +28,7 @@ const USER_AGENT: &str = concat!("pacsvault/", env!("CARGO_PKG_VERSION"));
 
 /// An HTTP request. It does not implement `Debug`, because it contains secrets.
 pub struct Request<'a> {
-    /// The URL. The caller must decide whether an unencrypted `http` URL is acceptable.
+    /// The URL. It must use HTTPS, unless its host is `localhost` or a loopback address.
     pub url: &'a str,
     /// The name and value of the header that authenticates the request.
     pub credential: Option<(&'static str, String)>,
@@ -67,6 +68,9 @@ pub enum Error {
     /// The URL could not be parsed.
     #[error("invalid URL: {0}")]
     InvalidUrl(String),
+    /// The request would leave this host unencrypted.
+    #[error("unencrypted requests are allowed only to the local host; use an https:// address")]
+    Unencrypted,
     /// The credential cannot be sent in the named header.
     #[error("the value of the {0} header contains an invalid character")]
     InvalidCredential(&'static str),
@@ -113,6 +117,10 @@ fn send_on_new_runtime(request: Request<'_>) -> Result<Response, Error> {
 
 async fn exchange(request: Request<'_>) -> Result<Response, Error> {
     let url = Url::parse(request.url).map_err(|error| Error::InvalidUrl(error.to_string()))?;
+    // The check uses the parsed URL, because the parser accepts spellings that a comparison of prefixes would miss.
+    if url.scheme() != "https" && !is_local(&url) {
+        return Err(Error::Unencrypted);
+    }
     let client = build_client(&url, request.ca_pem)?;
     let mut builder = match request.body {
         Some(body) => client.post(url).header(CONTENT_TYPE, body.content_type).body(body.text),
@@ -132,6 +140,12 @@ async fn exchange(request: Request<'_>) -> Result<Response, Error> {
         body.extend_from_slice(&chunk);
     }
     Ok(Response { status: response.status(), body })
+}
+
+fn is_local(url: &Url) -> bool {
+    let host = url.host_str().unwrap_or_default();
+    let address = host.trim_matches(['[', ']']).parse::<IpAddr>();
+    host == "localhost" || address.is_ok_and(|address| address.is_loopback())
 }
 
 fn build_client(url: &Url, ca_pem: &str) -> Result<Client, Error> {
@@ -182,6 +196,21 @@ mod tests {
             stream.write_all(&reply)
         });
         send(Request { url: &url, credential: None, body: None, ca_pem: "", timeout: Duration::from_secs(60) })
+    }
+
+    #[test]
+    fn unencrypted_request_to_a_remote_host_is_rejected() {
+        for url in [
+            "http://vault.invalid",
+            "http:/vault.invalid:8200",
+            "http:vault.invalid:8200",
+            " http://vault.invalid:8200",
+            "HTTP://vault.invalid",
+            "http://localhost:password@vault.invalid",
+        ] {
+            let request = Request { url, credential: None, body: None, ca_pem: "", timeout: Duration::from_secs(60) };
+            assert!(matches!(send(request), Err(Error::Unencrypted)), "{url}");
+        }
     }
 
     #[tokio::test]
